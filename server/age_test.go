@@ -98,7 +98,7 @@ func testStoreErasesExpiredPages(t *testing.T, s *testStore) {
 	otherNS := other.register(t, "m", 10000)
 	other.store(t, otherNS, kept)
 
-	must(y.Hierarchy().Grant(ns, stored[:2], time.Hour))
+	must(y.Hierarchy().Grant(ns, stored[:2], time.Hour, 0))
 	y.store(t, ns, stored)
 	y.drainToPeers(t)
 	s.awaitPlaces(t, "bucket x y", stored, x, y)

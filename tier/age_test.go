@@ -41,7 +41,7 @@ func TestExpiredBlocksAreNeverServed(t *testing.T) {
 		"write":  {true, func(c *testCache, h hashes) bool { return c.putPrefix(h)[0] == paging.OutcomeExists }},
 		"lookup": {false, func(c *testCache, h hashes) bool { return c.lookupPrefixLen(h) > 0 }},
 		"grant": {true, func(c *testCache, h hashes) bool {
-			result, _ := c.Grant(c.nsID, h, time.Hour)
+			result, _ := c.Grant(c.nsID, h, time.Hour, 0)
 			return result.StoredBlocks > 0
 		}},
 		"retain": {false, func(c *testCache, h hashes) bool {
@@ -107,7 +107,7 @@ func TestExpiredBytesLeaveRAM(t *testing.T) {
 		cache.Tick()
 
 		cache.setLimits(tier.Quota{MaxAge: time.Minute})
-		cache.Grant(cache.nsID, granted, time.Hour)
+		cache.Grant(cache.nsID, granted, time.Hour, 0)
 		cache.tickEverySecond(time.Minute)
 		if present[old[0]] || present[old[29]] || present[leased[0]] || !present[granted[0]] {
 			t.Error("only the granted blocks should be present in their last second")
@@ -170,7 +170,7 @@ func TestSettingTheClockBackRenewsNoAge(t *testing.T) {
 func TestRAMOnlyBlocksReachNoDisk(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		before, after := promptHashes(1, 4), promptHashes(2, 4)
-		cache.Grant(cache.nsID, before, time.Hour)
+		cache.Grant(cache.nsID, before, time.Hour, 0)
 		cache.putDurable(before)
 		cache.setLimits(tier.Quota{RAMOnly: true})
 		disk.SetStore(func(context.Context, []storage.Page) error {
@@ -182,10 +182,10 @@ func TestRAMOnlyBlocksReachNoDisk(t *testing.T) {
 		if err := cache.SetQuotas(nil); err != nil {
 			t.Fatal(err)
 		}
-		cache.Grant(cache.nsID, after, time.Hour)
+		cache.Grant(cache.nsID, after, time.Hour, 0)
 		written := cache.putDurable(after)
 		demoted, _ := cache.Demote(cache.nsID, after, paging.TierRAM)
-		flushed, _ := cache.RequestFlush(cache.nsID, after)
+		flushed, _ := cache.Cluster().RequestFlush(cache.nsID, after)
 		if written[0] != paging.OutcomeNotDurable || demoted[0] != paging.ItemRejected || flushed[0].IsEmpty() {
 			t.Errorf("written: %v, demoted: %v, flushed: %v", written, demoted, flushed)
 		}

@@ -112,13 +112,13 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, "write"},
 		"session":        {func(c *testCache) { _ = c.Adopt(c.nsID, hashes, false) }, "session"},
 		"handover":       {read(tier.FetchRequest{Handover: true, SkipHitStats: true}), "handover"},
-		"grant":          {func(c *testCache) { _, _ = c.Grant(c.nsID, hashes, time.Hour) }, "grant"},
+		"grant":          {func(c *testCache) { _, _ = c.Grant(c.nsID, hashes, time.Hour, 0) }, "grant"},
 		"priority": {
 			func(c *testCache) { c.retain(hashes, paging.Retention{Priority: 1}, tier.RetainRaise) }, "priority",
 		},
 		"copy":   {read(tier.FetchRequest{Migration: true, Mode: tier.ModeSet}), "copy"},
-		"drain":  {func(c *testCache) { _ = c.Keep(c.nsID, hashes) }, "copy"},
-		"flush":  {func(c *testCache) { _, _ = c.RequestFlush(c.nsID, hashes) }, "disk"},
+		"drain":  {func(c *testCache) { _ = c.Cluster().Keep(c.nsID, hashes) }, "copy"},
+		"flush":  {func(c *testCache) { _, _ = c.Cluster().RequestFlush(c.nsID, hashes) }, "disk"},
 		"mirror": {func(c *testCache) { _, _ = c.MergeSettings(c.nsID, tier.MirrorSettings(hashes)) }, "copy"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -239,8 +239,8 @@ func TestBorrowedBlocksAreEvictedFirst(t *testing.T) {
 func TestEvictionReasons(t *testing.T) {
 	hashes := promptHashes(1, 8)
 	spill := func(c *testCache, kept bool) {
-		offers, _ := c.TakeVictims(mib, anyTenant)
-		c.EndOffer(offers[0].Blocks, kept)
+		offers, _ := c.Cluster().TakeVictims(mib, anyTenant)
+		c.Cluster().EndOffer(offers[0].Blocks, kept)
 	}
 	for reason, prepare := range map[string]func(c *testCache, own []paging.BlockHash){
 		"policy":       func(*testCache, []paging.BlockHash) {},
@@ -382,12 +382,12 @@ func TestHeadThatIsEvictedDuringTheLookupIsBorrowedAgain(t *testing.T) {
 func TestPeerReadTakesVictimsBack(t *testing.T) {
 	for _, duringOffer := range []bool{true, false} {
 		withFullDisk(t, func(t *testing.T, cache *testCache) {
-			offers, _ := cache.TakeVictims(mib, anyTenant)
+			offers, _ := cache.Cluster().TakeVictims(mib, anyTenant)
 			victims := offers[0].Hashes()
 			if duringOffer {
 				cache.serveToPeer(victims)
 			}
-			cache.EndOffer(offers[0].Blocks, false /* kept */)
+			cache.Cluster().EndOffer(offers[0].Blocks, false /* kept */)
 			if !duringOffer {
 				cache.serveToPeer(victims)
 			}
@@ -404,7 +404,7 @@ func TestBorrowedBlocksMakeRoomForSpills(t *testing.T) {
 	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		peer.putPrefix(promptHashes(1, borrowerBlocks))
 		cache.fetchPrefixLen(promptHashes(1, borrowerBlocks))
-		if admitted, err := cache.AdmitsSpill(cache.offerOf(promptHashes(2, 8), time.Hour)); !admitted {
+		if admitted, err := cache.Cluster().AdmitsSpill(cache.offerOf(promptHashes(2, 8), time.Hour)); !admitted {
 			t.Errorf("the spill was refused: %v", err)
 		}
 	})

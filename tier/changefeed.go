@@ -90,10 +90,10 @@ func (c *changeLog) recordHit(n *namespace, hash *paging.BlockHash) {
 }
 
 // TrackHits makes Changes also report hits from now on, at most once per block and second.
-func (h *Hierarchy) TrackHits() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.catalog.changes.tracksHits = true
+func (cl Cluster) TrackHits() {
+	cl.h.mu.Lock()
+	defer cl.h.mu.Unlock()
+	cl.h.catalog.changes.tracksHits = true
 }
 
 // Changes waits for blocks to be added, changed or removed, and appends their current state to out.

@@ -195,10 +195,11 @@ func (h *Hierarchy) Drop(ns paging.NamespaceID, hashes []paging.BlockHash) ([]pa
 
 // RequestFlush starts flushing blocks and returns the parts that are already on disk, or all stored
 // parts if they may reach no disk. Callers poll it until the flush is complete.
-func (h *Hierarchy) RequestFlush(
+func (cl Cluster) RequestFlush(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 ) (flushed []paging.PartSet, err error) {
+	h := cl.h
 	c := h.catalog
 	if _, limits := h.LimitsOf(ns); len(c.disks) == 0 || limits.RAMOnly {
 		flushed, _, err = h.StoredParts(ns, hashes, paging.PartSet{})

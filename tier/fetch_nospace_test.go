@@ -148,7 +148,7 @@ func TestLargeRequestOverQuota(t *testing.T) {
 				return nil
 			},
 			"demote": func() error { return checkAllRejected(tenantA.Demote(tenantA.nsID, repeated, paging.TierHBM)) },
-			"flush":  func() error { _, err := tenantA.RequestFlush(tenantA.nsID, repeated); return err },
+			"flush":  func() error { _, err := tenantA.Cluster().RequestFlush(tenantA.nsID, repeated); return err },
 		} {
 			counter.searches = 0
 			if err := call(); err != nil || counter.searches == 0 || counter.searches > 32 {

@@ -76,18 +76,9 @@ func (cost *grantCost) add(c *catalog, n *namespace, b *block, position int) {
 // Grant promises that all blocks of a prompt stay for lifetime after their last use, or refuses and changes
 // nothing. The caller must then write or fetch the blocks that are not stored, or call WithdrawGrant.
 //
-// It returns paging.ErrIncompatible until the upgrade to this release is finalized, and the errors of Lookup.
+// If salt is not 0, the blocks that had no grant count towards its Config.SaltShare, for as long as their grant lasts in
+// this process. It returns the errors of Lookup.
 func (h *Hierarchy) Grant(
-	ns paging.NamespaceID,
-	hashes []paging.BlockHash,
-	lifetime time.Duration,
-) (GrantResult, error) {
-	return h.GrantSalted(ns, hashes, lifetime, 0)
-}
-
-// GrantSalted is Grant for a request that may have a salt. The blocks that had no grant count towards that salt's
-// Config.SaltShare, for as long as their grant lasts in this process.
-func (h *Hierarchy) GrantSalted(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	lifetime time.Duration,

@@ -43,11 +43,11 @@ func (h *Hierarchy) Grants(ns paging.NamespaceID, hashes []paging.BlockHash) []B
 func (h *Hierarchy) EndGrants(blocks []paging.BlockID) { h.forEachID(blocks, h.catalog.endGrant) }
 
 // CountBrokenGrants adds the granted tokens that were lost with another node to this one's GrantUsage.
-func (h *Hierarchy) CountBrokenGrants(tokensByTenant map[string]int64) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
+func (cl Cluster) CountBrokenGrants(tokensByTenant map[string]int64) {
+	cl.h.mu.Lock()
+	defer cl.h.mu.Unlock()
 	for name, tokens := range tokensByTenant {
-		h.namespaces.ensureTenant(name).grants.countBroken(tokens)
+		cl.h.namespaces.ensureTenant(name).grants.countBroken(tokens)
 	}
 }
 
@@ -64,13 +64,13 @@ const (
 
 // TakeNewGrants returns up to limit of a tenant's blocks whose grant has begun or been renewed, or must be
 // uploaded again. The caller passes each to SetStoreState.
-func (h *Hierarchy) TakeNewGrants(tenant string, limit int) []paging.BlockID {
-	return h.takeGrants(&h.catalog.uploads.newGrants, tenant, limit)
+func (up Uploads) TakeNewGrants(tenant string, limit int) []paging.BlockID {
+	return up.h.takeGrants(&up.h.catalog.uploads.newGrants, tenant, limit)
 }
 
 // TakeSettledGrants is like TakeNewGrants for the blocks that the store has kept or refused the longest ago.
-func (h *Hierarchy) TakeSettledGrants(tenant string, limit int) []paging.BlockID {
-	return h.takeGrants(&h.catalog.uploads.settledGrants, tenant, limit)
+func (up Uploads) TakeSettledGrants(tenant string, limit int) []paging.BlockID {
+	return up.h.takeGrants(&up.h.catalog.uploads.settledGrants, tenant, limit)
 }
 
 func (h *Hierarchy) takeGrants(q *uploadQueue, tenant string, limit int) (blocks []paging.BlockID) {
@@ -91,13 +91,13 @@ func (h *Hierarchy) takeGrants(q *uploadQueue, tenant string, limit int) (blocks
 }
 
 // SetStoreState records the state of blocks, unless it is unknown, and queues them again.
-func (h *Hierarchy) SetStoreState(blocks []paging.BlockID, state StoreState) {
-	c, q := h.catalog, &h.catalog.uploads.settledGrants
+func (up Uploads) SetStoreState(blocks []paging.BlockID, state StoreState) {
+	c, q := up.h.catalog, &up.h.catalog.uploads.settledGrants
 	if state == StoreUnknown || state == StorePending {
 		q = &c.uploads.newGrants
 	}
 
-	h.forEachID(blocks, func(b *block) {
+	up.h.forEachID(blocks, func(b *block) {
 		if g := c.index.grants[b.id]; g.arrived {
 			if state != StoreUnknown && state != g.store {
 				g.store = state
@@ -109,7 +109,8 @@ func (h *Hierarchy) SetStoreState(blocks []paging.BlockID, state StoreState) {
 }
 
 // TenantCount returns the number of tenants, including those that have stored nothing yet.
-func (h *Hierarchy) TenantCount() int {
+func (up Uploads) TenantCount() int {
+	h := up.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return max(1, len(h.namespaces.quotas), len(h.namespaces.tenants))

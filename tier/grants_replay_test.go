@@ -100,7 +100,7 @@ func replayWithGrants(
 		}
 
 		hit := cache.lookupPrefixLen(e.hashes)
-		if result, _ := cache.Grant(cache.nsID, e.hashes, lifetime); result.Lifetime > 0 {
+		if result, _ := cache.Grant(cache.nsID, e.hashes, lifetime, 0); result.Lifetime > 0 {
 			isGranted[&e.hashes[0]] = true
 			grants++
 		}

@@ -31,7 +31,7 @@ func openForGrants(t *testing.T, diskBlocks int64, cfg tier.Config) *testCache {
 // ask asks for an hour, and checks the answer.
 func (cache *testCache) ask(hashes []paging.BlockHash, want tier.Refusal) tier.GrantResult {
 	cache.t.Helper()
-	got, err := cache.Grant(cache.nsID, hashes, time.Hour)
+	got, err := cache.Grant(cache.nsID, hashes, time.Hour, 0)
 	if err != nil || got.Refusal != want || (got.Lifetime == 0) != (want != tier.NotRefused) {
 		cache.t.Fatalf("Grant of %d blocks = %+v, %v; want refusal %q", len(hashes), got, err, want)
 	}
@@ -298,7 +298,7 @@ func TestGrantsAfterACrash(t *testing.T) {
 		cache := openCache(t, ns, mib, tier.Config{}, disk)
 		cache.putGranted(promptHashes(1, 5))
 		cache.putOnDiskOnly(promptHashes(2, 10))
-		cache.Grant(cache.nsID, promptHashes(2, 10), 2*time.Minute)
+		cache.Grant(cache.nsID, promptHashes(2, 10), 2*time.Minute, 0)
 		for range 79 {
 			time.Sleep(time.Minute)
 			cache.Touch(cache.nsID, promptHashes(2, 10))
@@ -389,7 +389,7 @@ func TestOneSaltHoldsOnlyItsShare(t *testing.T) {
 						prompts++
 						hashes := promptHashes(prompts, 5)
 						cache.putPrefix(hashes) // so that the grant bills no write
-						if got, _ := cache.GrantSalted(cache.nsID, hashes, time.Hour, salt); got.Lifetime == 0 {
+						if got, _ := cache.Grant(cache.nsID, hashes, time.Hour, salt); got.Lifetime == 0 {
 							return blocks, got.Refusal
 						}
 						time.Sleep(time.Second)
@@ -402,7 +402,7 @@ func TestOneSaltHoldsOnlyItsShare(t *testing.T) {
 					if got, refusal := fill(1); got != c.want || refusal != tier.RefusedSaltShare {
 						t.Fatalf("a salt got %d blocks and then %q, want %d and its share", got, refusal, c.want)
 					}
-					if got, _ := cache.GrantSalted(cache.nsID, first, time.Hour, 1); got.Lifetime == 0 {
+					if got, _ := cache.Grant(cache.nsID, first, time.Hour, 1); got.Lifetime == 0 {
 						t.Errorf("a salt at its share cannot repeat a prompt: %+v", got)
 					}
 					if got, _ := fill(2); got != c.want {

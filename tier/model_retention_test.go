@@ -49,7 +49,7 @@ func (m *modelTest) randomGrant() {
 // grant asks for a random lifetime, checks the answer, and reports whether it was granted.
 func (m *modelTest) grant(hashes []paging.BlockHash, salt tier.SaltHash) bool {
 	lifetime, heldBefore := time.Duration(1+m.rng.IntN(8))*time.Second, m.SaltBytes(salt)
-	result, err := m.GrantSalted(m.nsID, hashes, lifetime, salt)
+	result, err := m.Grant(m.nsID, hashes, lifetime, salt)
 	if err != nil {
 		m.t.Fatal(err)
 	}

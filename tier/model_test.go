@@ -525,7 +525,7 @@ func (m *modelTest) randomBlockOp() {
 		m.recordUse(hashes)
 	case 6:
 		m.offerToPeers()
-		err = m.Keep(m.nsID, hashes)
+		err = m.Cluster().Keep(m.nsID, hashes)
 	}
 	if err != nil {
 		m.t.Fatal(err)
@@ -542,14 +542,14 @@ func (m *modelTest) randomBlockOp() {
 // only at the next call, so that operations meet blocks that are on offer.
 func (m *modelTest) offerToPeers() {
 	for _, o := range m.openOffers {
-		m.EndOffer(o.Blocks, m.rng.IntN(2) == 0)
+		m.Cluster().EndOffer(o.Blocks, m.rng.IntN(2) == 0)
 	}
 
-	offers, _ := m.ColdBlocks()
+	offers, _ := m.Cluster().ColdBlocks()
 	for _, o := range offers {
-		m.BeginOffer(o.Blocks)
+		m.Cluster().BeginOffer(o.Blocks)
 	}
-	victims, _ := m.TakeVictims(1<<30, anyTenant)
+	victims, _ := m.Cluster().TakeVictims(1<<30, anyTenant)
 	m.openOffers = slices.Concat(offers, victims)
 }
 

@@ -251,7 +251,7 @@ func TestRequestFlushOfHBMOnlyBlocks(t *testing.T) {
 		// Poll, as a drain does: the blocks must first be offloaded and then written.
 		flushedBlocks := 0
 		for range 10 {
-			parts, err := cache.RequestFlush(cache.nsID, hashes)
+			parts, err := cache.Cluster().RequestFlush(cache.nsID, hashes)
 			if err != nil {
 				t.Fatal(err)
 			}

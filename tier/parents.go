@@ -158,10 +158,10 @@ func (l *level) parentInPolicy(id policy.ID) (policy.ID, bool) {
 
 // Parents returns the parent of each block, or a zero hash if the block or its parent is not on this node.
 // It returns the errors of Lookup.
-func (h *Hierarchy) Parents(ns paging.NamespaceID, hashes []paging.BlockHash) ([]paging.BlockHash, error) {
+func (cl Cluster) Parents(ns paging.NamespaceID, hashes []paging.BlockHash) ([]paging.BlockHash, error) {
 	parents := make([]paging.BlockHash, len(hashes))
-	err := h.forEachBlock(ns, hashes, func(i int, b *block) {
-		if parent := h.catalog.index.resolve(b.parent); parent != nil {
+	err := cl.h.forEachBlock(ns, hashes, func(i int, b *block) {
+		if parent := cl.h.catalog.index.resolve(b.parent); parent != nil {
 			parents[i] = parent.hash
 		}
 	})

@@ -207,7 +207,7 @@ func TestParentsSurviveAnEvictionWhileADiskLoads(t *testing.T) {
 		if err := cache.AttachDisk(t.Context(), 1, second.Reopen(), nil); err != nil {
 			t.Fatal(err)
 		}
-		parents, err := cache.Parents(cache.nsID, prompt)
+		parents, err := cache.Cluster().Parents(cache.nsID, prompt)
 		if err != nil || !slices.Equal(parents[1:], prompt[:len(prompt)-1]) {
 			t.Errorf("some blocks have lost their parents: %v", err)
 		}
@@ -274,7 +274,7 @@ func TestParentsSurviveATransfer(t *testing.T) {
 			cache.fetch(t.Context(), req).Release()
 		}
 
-		parents, err := cache.Parents(cache.nsID, prompt)
+		parents, err := cache.Cluster().Parents(cache.nsID, prompt)
 		if err != nil || !slices.Equal(parents[1:], prompt[:len(prompt)-1]) {
 			t.Errorf("got parents %x and error %v, want each block's predecessor", parents, err)
 		}
@@ -300,7 +300,7 @@ func TestFalseParentsAreHarmless(t *testing.T) {
 		if _, kept := cache.usableAndKept(blocks); kept != len(blocks) {
 			t.Fatalf("stored %d of %d blocks", kept, len(blocks))
 		}
-		if parents, _ := cache.Parents(cache.nsID, blocks[5:]); parents[0] != (paging.BlockHash{}) {
+		if parents, _ := cache.Cluster().Parents(cache.nsID, blocks[5:]); parents[0] != (paging.BlockHash{}) {
 			t.Error("a block is linked to one of another namespace")
 		}
 

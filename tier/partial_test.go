@@ -112,7 +112,7 @@ func TestPagesOfSeveralBlocksFormAChain(t *testing.T) {
 		cache.putLast(chain[:3*pageSpan], allParts)
 		cache.putLast(chain, allParts)
 
-		parents, err := cache.Parents(cache.nsID, chain)
+		parents, err := cache.Cluster().Parents(cache.nsID, chain)
 		for i := 2*pageSpan - 1; i < len(chain); i += pageSpan {
 			if err != nil || parents[i] != chain[i-pageSpan] {
 				t.Errorf("block %d has parent %v (%v), want the end of the previous page", i, parents[i], err)

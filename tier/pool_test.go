@@ -41,7 +41,7 @@ func (cache *testCache) offerOf(hashes []paging.BlockHash, horizon time.Duration
 // promises reports whether the cache promises a peer to keep all of a prompt.
 func (cache *testCache) promises(hashes []paging.BlockHash, takeBack tier.PromiseOptions) bool {
 	cache.t.Helper()
-	kept, err := cache.PromiseToKeep(cache.offerOf(hashes, time.Hour), takeBack)
+	kept, err := cache.Cluster().PromiseToKeep(cache.offerOf(hashes, time.Hour), takeBack)
 	if err != nil {
 		cache.t.Fatal(err)
 	}
@@ -52,7 +52,7 @@ func (cache *testCache) promises(hashes []paging.BlockHash, takeBack tier.Promis
 func (cache *testCache) coldBlocksOf(hashes []paging.BlockHash) (blocks []tier.OfferedBlock) {
 	for more := true; more; {
 		var offers []tier.Offer
-		offers, more = cache.ColdBlocks()
+		offers, more = cache.Cluster().ColdBlocks()
 		for _, o := range offers {
 			blocks = append(blocks, o.Blocks...)
 		}
@@ -78,17 +78,17 @@ func TestDuplicateIsEvictedFirst(t *testing.T) {
 		"":         func(*testCache) {},
 		"hit":      func(c *testCache) { c.fetchPrefixLen(duplicate) },
 		"priority": func(c *testCache) { c.retain(duplicate, paging.Retention{Priority: 10}, tier.RetainReplace) },
-		"drain":    func(c *testCache) { _ = c.Keep(c.nsID, duplicate) },
+		"drain":    func(c *testCache) { _ = c.Cluster().Keep(c.nsID, duplicate) },
 		"spill":    func(c *testCache) { c.promises(duplicate, tier.PromiseOptions{Outgoing: true}) },
 	} {
 		for _, beforeAnswer := range []bool{true, false} {
 			withFullDisk(t, func(t *testing.T, cache *testCache) {
 				blocks := cache.coldBlocksOf(duplicate)
-				cache.BeginOffer(blocks)
+				cache.Cluster().BeginOffer(blocks)
 				if beforeAnswer {
 					meanwhile(cache)
 				}
-				cache.EndOffer(blocks, true /* kept */)
+				cache.Cluster().EndOffer(blocks, true /* kept */)
 				if !beforeAnswer {
 					meanwhile(cache)
 				}
@@ -122,8 +122,8 @@ func TestDuplicateHeadDoesNotOrphanItsTail(t *testing.T) {
 		time.Sleep(time.Second)
 
 		head := cache.coldBlocksOf(prompt[:4])
-		cache.BeginOffer(head)
-		cache.EndOffer(head, true /* kept */)
+		cache.Cluster().BeginOffer(head)
+		cache.Cluster().EndOffer(head, true /* kept */)
 		cache.putDurable(promptHashes(8, 8))
 		if cache.isOnDisk(prompt[:1]) || !cache.isOnDisk(prompt[4:]) {
 			t.Error("want only the tail on disk")
@@ -152,15 +152,15 @@ func TestRetainedVictims(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 
-			offers, _ := cache.TakeVictims(mib, anyTenant)
+			offers, _ := cache.Cluster().TakeVictims(mib, anyTenant)
 			if len(offers) != 1 {
 				t.Fatalf("got %d offers, want 1", len(offers))
 			}
 			if s := offers[0].Blocks[0].Settings; s.Retention != retention || s.Elapsed != time.Minute {
 				t.Errorf("got settings %+v", s)
 			}
-			cache.EndOffer(offers[0].Blocks, kept)
-			if again, _ := cache.TakeVictims(mib, anyTenant); len(again) > 0 {
+			cache.Cluster().EndOffer(offers[0].Blocks, kept)
+			if again, _ := cache.Cluster().TakeVictims(mib, anyTenant); len(again) > 0 {
 				t.Errorf("kept: %v: more is offered before the next write", kept)
 			}
 
@@ -190,9 +190,9 @@ func TestHandoverIsNotGivenUp(t *testing.T) {
 				t.Errorf("during the offer: %v: %d blocks would be given up", duringOffer, len(blocks))
 			}
 
-			cache.BeginOffer(blocks)
+			cache.Cluster().BeginOffer(blocks)
 			handOver()
-			cache.EndOffer(blocks, true /* kept */)
+			cache.Cluster().EndOffer(blocks, true /* kept */)
 			cache.putDurable(promptHashes(8, 8))
 			if !cache.isOnDisk(prompt) {
 				t.Errorf("during the offer: %v: the handover was evicted", duringOffer)
@@ -209,11 +209,11 @@ func TestNoPromiseForBlocksThatAreGivenUp(t *testing.T) {
 		}
 
 		blocks := cache.coldBlocksOf(prompt)
-		cache.BeginOffer(blocks)
+		cache.Cluster().BeginOffer(blocks)
 		if cache.promises(prompt, tier.PromiseOptions{}) {
 			t.Error("promised to keep blocks that are on offer")
 		}
-		cache.EndOffer(blocks, true /* kept */)
+		cache.Cluster().EndOffer(blocks, true /* kept */)
 		if cache.promises(prompt, tier.PromiseOptions{Offered: true}) {
 			t.Error("promised to keep outgoing blocks")
 		}
@@ -254,11 +254,11 @@ func TestAdmitsSpill(t *testing.T) {
 			time.Sleep(test.idle)
 
 			offer := cache.offerOf(promptHashes(100, 8), test.peerHorizon)
-			if got, err := cache.AdmitsSpill(offer); got != test.want || err != nil {
+			if got, err := cache.Cluster().AdmitsSpill(offer); got != test.want || err != nil {
 				t.Errorf("%s: got %v, %v; want %v", test.name, got, err, test.want)
 			}
 			offer.Generation++
-			if got, err := cache.AdmitsSpill(offer); got || !errors.Is(err, paging.ErrUnknownNamespace) {
+			if got, err := cache.Cluster().AdmitsSpill(offer); got || !errors.Is(err, paging.ErrUnknownNamespace) {
 				t.Errorf("%s: an offer from another generation got %v, %v", test.name, got, err)
 			}
 		})

@@ -40,7 +40,7 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 		resume := make(chan struct{})
 		disk.SetStore(func(context.Context, []storage.Page) error { <-resume; return nil })
 		cache.putPrefix(flushing)
-		cache.RequestFlush(cache.nsID, flushing)
+		cache.Cluster().RequestFlush(cache.nsID, flushing)
 		res, _, _, err := cache.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: cache.nsID, Hashes: reserved, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {

@@ -183,7 +183,7 @@ func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string, maxAge
 		start, id := time.Now(), paging.BlockID{Namespace: cache.nsID, Hash: block[0]}
 		if maxAge > 0 && retention == (paging.Retention{}) && !cache.write.Handover && rng.IntN(4) == 0 {
 			lifetime := time.Duration(1+rng.IntN(90)) * time.Second
-			result, err := cache.GrantSalted(cache.nsID, block, lifetime, tier.SaltHash(rng.IntN(3)))
+			result, err := cache.Grant(cache.nsID, block, lifetime, tier.SaltHash(rng.IntN(3)))
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -96,8 +96,8 @@ func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, e
 }
 
 // VerifyPage rechecks the block of a page that a peer reported as corrupt, and drops any bad copy.
-func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
-	_, _, _ = h.Block(ctx, id.BlockID, true /* verify */) // an error means that the block is gone already
+func (cl Cluster) VerifyPage(ctx context.Context, id paging.PageID) {
+	_, _, _ = cl.h.Block(ctx, id.BlockID, true /* verify */) // an error means that the block is gone already
 }
 
 // verdictOK is the PageInfo.Verdict of an intact page.

@@ -121,7 +121,7 @@ type stressWorker struct {
 func (worker *stressWorker) grantOwnPrompt() {
 	hashes := promptHashes(100+worker.rng.IntN(1<<30), 2)
 	worker.own, worker.usedAfter = nil, time.Now()
-	result, err := worker.GrantSalted(worker.nsID, hashes, time.Hour, worker.salt)
+	result, err := worker.Grant(worker.nsID, hashes, time.Hour, worker.salt)
 	if err != nil {
 		worker.t.Error(err)
 	}
@@ -224,7 +224,7 @@ func (worker *stressWorker) step() {
 // grantSharedPrompt asks for a lifetime for a prompt that all workers use. It then writes it, or withdraws the grant.
 func (worker *stressWorker) grantSharedPrompt(ctx context.Context) {
 	hashes := promptHashes(worker.rng.IntN(8), 1+worker.rng.IntN(6))
-	result, err := worker.GrantSalted(worker.nsID, hashes, time.Second, tier.SaltHash(worker.rng.IntN(3)))
+	result, err := worker.Grant(worker.nsID, hashes, time.Second, tier.SaltHash(worker.rng.IntN(3)))
 	if result.Lifetime > 0 && worker.rng.IntN(3) == 0 {
 		err = worker.WithdrawGrant(worker.nsID, hashes)
 	} else {

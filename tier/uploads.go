@@ -166,7 +166,8 @@ type UploadBacklog struct {
 }
 
 // UploadBacklog returns the state of the upload queues.
-func (h *Hierarchy) UploadBacklog() UploadBacklog {
+func (up Uploads) UploadBacklog() UploadBacklog {
+	h := up.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -186,11 +187,12 @@ func (h *Hierarchy) UploadBacklog() UploadBacklog {
 }
 
 // UploadsDue is signaled when a tenant has written so much that queued blocks may soon be evicted.
-func (h *Hierarchy) UploadsDue() <-chan struct{} { return h.catalog.uploads.due }
+func (up Uploads) UploadsDue() <-chan struct{} { return up.h.catalog.uploads.due }
 
 // TakeUploads returns up to limit of the blocks of a tenant that Config.Uploads has selected since they were
 // last taken. Reused and retained blocks come first. Its cost does not depend on the size of the index.
-func (h *Hierarchy) TakeUploads(tenant string, limit int) (blocks []paging.BlockID) {
+func (up Uploads) TakeUploads(tenant string, limit int) (blocks []paging.BlockID) {
+	h := up.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -214,8 +216,8 @@ func (h *Hierarchy) TakeUploads(tenant string, limit int) (blocks []paging.Block
 }
 
 // EndUploads lets the eviction policy judge blocks from TakeUploads again, whether or not their upload succeeded.
-func (h *Hierarchy) EndUploads(blocks []paging.BlockID) {
-	h.forEachID(blocks, h.catalog.endUploadHold)
+func (up Uploads) EndUploads(blocks []paging.BlockID) {
+	up.h.forEachID(blocks, up.h.catalog.endUploadHold)
 }
 
 // forEachID is forEachBlock for blocks of any namespaces.
@@ -227,7 +229,8 @@ func (h *Hierarchy) forEachID(blocks []paging.BlockID, visit func(*block)) {
 
 // QueueAllUploads queues every block that Config.Uploads selects, because the queues do not survive a restart.
 // It scans the index.
-func (h *Hierarchy) QueueAllUploads() {
+func (up Uploads) QueueAllUploads() {
+	h := up.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
 

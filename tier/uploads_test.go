@@ -12,8 +12,8 @@ import (
 
 // takeUploads empties the upload queues, and returns the prompt of each block.
 func (cache *testCache) takeUploads() (prompts []int) {
-	for _, tenant := range cache.UploadBacklog().Tenants {
-		for _, id := range cache.TakeUploads(tenant, 1<<20) {
+	for _, tenant := range cache.Uploads().UploadBacklog().Tenants {
+		for _, id := range cache.Uploads().TakeUploads(tenant, 1<<20) {
 			prompts = append(prompts, int(blockNumber(id.Hash)>>32))
 		}
 	}
@@ -45,11 +45,11 @@ func TestUploadsFollowChanges(t *testing.T) {
 		if _, err := cache.MergeSettings(cache.nsID, tier.MirrorSettings(promptHashes(written, 2))); err != nil {
 			t.Fatal(err)
 		}
-		if got := cache.UploadBacklog(); got.Blocks != 0 || len(got.Tenants) != 0 {
+		if got := cache.Uploads().UploadBacklog(); got.Blocks != 0 || len(got.Tenants) != 0 {
 			t.Errorf("policy %d: an idle cache has the backlog %+v", policy, got)
 		}
 
-		cache.QueueAllUploads()
+		cache.Uploads().QueueAllUploads()
 		if got := cache.takeUploads(); len(got) != len(want) {
 			t.Errorf("policy %d: a scan found blocks of %v, want %v", policy, got, want)
 		}
@@ -65,11 +65,11 @@ func TestUploadBacklogHoldsUpNoWrite(t *testing.T) {
 		}
 	}
 
-	backlog, stored := cache.UploadBacklog(), cache.Metrics().Blocks
+	backlog, stored := cache.Uploads().UploadBacklog(), cache.Metrics().Blocks
 	if backlog.Blocks != stored || backlog.SkippedBlocks != prompts*blocks-stored {
 		t.Errorf("the backlog is %+v with %d stored blocks", backlog, stored)
 	}
-	if got := len(cache.takeUploads()); got != int(stored) || len(cache.UploadsDue()) == 0 {
+	if got := len(cache.takeUploads()); got != int(stored) || len(cache.Uploads().UploadsDue()) == 0 {
 		t.Errorf("took %d of %d blocks, or they were not due", got, stored)
 	}
 }
@@ -84,7 +84,9 @@ func TestNewBlocksAreHeldWhileUploadsKeepUp(t *testing.T) {
 				t.Errorf("%s: got rank %d, want %d", when, got, want)
 			}
 		}
-		upload := func() { cache.EndUploads(cache.TakeUploads(cache.UploadBacklog().Tenants[0], 1000)) }
+		upload := func() {
+			cache.Uploads().EndUploads(cache.Uploads().TakeUploads(cache.Uploads().UploadBacklog().Tenants[0], 1000))
+		}
 
 		expect("before its upload", 0, 1)
 		upload()

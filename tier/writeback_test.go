@@ -76,14 +76,14 @@ func TestRequestFlush(t *testing.T) {
 			{paging.PartsOf(0), paging.PartsOf(0), {}},
 		}
 		for round, want := range wants {
-			flushed, err := cache.RequestFlush(cache.nsID, hashes)
+			flushed, err := cache.Cluster().RequestFlush(cache.nsID, hashes)
 			if err != nil || !slices.Equal(flushed, want) {
 				t.Errorf("RequestFlush call %d = %v, %v; want %v", round, flushed, err, want)
 			}
 			time.Sleep(time.Second)
 		}
 
-		if _, err := cache.RequestFlush(paging.NamespaceID{9}, hashes); !errors.Is(err, paging.ErrUnknownNamespace) {
+		if _, err := cache.Cluster().RequestFlush(paging.NamespaceID{9}, hashes); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("RequestFlush in an unknown namespace: got %v, want ErrUnknownNamespace", err)
 		}
 	})
@@ -91,7 +91,7 @@ func TestRequestFlush(t *testing.T) {
 	// Without a disk, a block in RAM is reported at once.
 	cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{})
 	cache.putPrefix(promptHashes(1, 1))
-	flushed, err := cache.RequestFlush(cache.nsID, promptHashes(1, 2))
+	flushed, err := cache.Cluster().RequestFlush(cache.nsID, promptHashes(1, 2))
 	if err != nil || !slices.Equal(flushed, []paging.PartSet{paging.PartsOf(0), {}}) {
 		t.Errorf("RequestFlush without a disk = %v, %v; want only the stored block", flushed, err)
 	}

@@ -272,7 +272,7 @@ func TestRollingRestart(t *testing.T) {
 				return err
 			})
 			node.withTiers(func(h *tier.Hierarchy) error {
-				_, err := h.Grant(tc.NamespaceID, pinnedChain[20*i:20*i+20], time.Hour)
+				_, err := h.Grant(tc.NamespaceID, pinnedChain[20*i:20*i+20], time.Hour, 0)
 				return err
 			})
 		}

@@ -144,7 +144,7 @@ func (n *Node) sendBatch(
 	}
 	req.BlockHashes = paging.PackHashes(hashes)
 	if h := n.tier.Load(); h != nil {
-		parents, _ := h.Parents(ns.ID(), hashes) // only hints; all are zero after an error
+		parents, _ := h.Cluster().Parents(ns.ID(), hashes) // only hints; all are zero after an error
 		req.ParentHashes = paging.PackHashes(parents)
 
 		// The peer's reads must not renew the grants, or make a mirrored block look reused.

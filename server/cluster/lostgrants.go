@@ -98,7 +98,7 @@ func (n *Node) countLostGrants(totals grantTotals, isLeader bool) {
 		delete(totals, id)
 		if isLeader && !node.Drained() && len(byTenant) > 0 {
 			n.log.Warn("a node was lost with its grants", "name", node.Name, "node", id.Short(), "tokens", byTenant)
-			n.tier.Load().CountBrokenGrants(byTenant)
+			n.tier.Load().Cluster().CountBrokenGrants(byTenant)
 		}
 	}
 }

@@ -114,14 +114,14 @@ func (s peerService) GetMissingParts(
 	}
 
 	// The caller is about to rely on this node's copies.
-	if err := h.Keep(ns.ID(), hashes); err != nil {
+	if err := h.Cluster().Keep(ns.ID(), hashes); err != nil {
 		return nil, err
 	}
 
 	// RequestFlush returns only the parts that are already on disk, unless this node has no disk.
 	var held []paging.PartSet
 	if req.GetTier() == kvtierv1.Tier_TIER_NVME {
-		held, err = h.RequestFlush(ns.ID(), hashes)
+		held, err = h.Cluster().RequestFlush(ns.ID(), hashes)
 	} else {
 		held, _, err = h.StoredParts(ns.ID(), hashes, paging.PartSet{})
 	}
@@ -245,7 +245,7 @@ func (s peerService) pullBlocks(
 
 	// Only start the flush. The source polls GetMissingParts to learn when it is complete.
 	if flushToDisk {
-		if _, err := hierarchy.RequestFlush(blockPull.namespace, hashes); err != nil {
+		if _, err := hierarchy.Cluster().RequestFlush(blockPull.namespace, hashes); err != nil {
 			return nil, err
 		}
 	}

@@ -93,7 +93,7 @@ func TestSaveStoresDespiteAClaim(t *testing.T) {
 		"dead holder": func(p *heldPrompt) { p.holder.Crash() },
 		"slow holder": func(p *heldPrompt) { p.Net.SetDelay(p.holder.Index, p.saver.Index, 3*time.Second) },
 		"granted": func(p *heldPrompt) {
-			_, err := p.saver.Tiers.GrantSalted(p.NamespaceID, p.req.Hashes, time.Hour, 0)
+			_, err := p.saver.Tiers.Grant(p.NamespaceID, p.req.Hashes, time.Hour, 0)
 			p.check(err)
 		},
 		"stale claim": func(p *heldPrompt) {
@@ -163,7 +163,7 @@ func TestPromiseAfterASkippedSave(t *testing.T) {
 		withHeldPrompt(t, withDisks, func(p *heldPrompt) {
 			p.save()
 			p.holder.Crash()
-			got, err := p.saver.Tiers.GrantSalted(p.NamespaceID, p.req.Hashes, time.Hour, 0)
+			got, err := p.saver.Tiers.Grant(p.NamespaceID, p.req.Hashes, time.Hour, 0)
 			if p.check(err); got.StoredBlocks != 0 || p.save() != promptBlocks {
 				p.T.Errorf("the grant found %d blocks, and the next save left %d", got.StoredBlocks, p.stored())
 			}

@@ -106,7 +106,7 @@ func (n *Node) verifyLoop() {
 		case <-n.ctx.Done():
 			return
 		case p := <-n.suspectPages:
-			n.tier.Load().VerifyPage(n.ctx, p)
+			n.tier.Load().Cluster().VerifyPage(n.ctx, p)
 		}
 	}
 }

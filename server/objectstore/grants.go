@@ -31,13 +31,13 @@ func (s *Store) uploadGrants(ctx context.Context, tenant string) (hasMore bool) 
 	h, u := s.node.Hierarchy, &s.uploader
 	var blocks []paging.BlockID
 	if !u.isStopping() {
-		blocks = h.TakeSettledGrants(tenant, takeBlocks)
+		blocks = h.Uploads().TakeSettledGrants(tenant, takeBlocks)
 	}
 
 	var problem error
 	var results []grantStates
 	for start := time.Now(); ; blocks = nil {
-		fresh := h.TakeNewGrants(tenant, takeBlocks)
+		fresh := h.Uploads().TakeNewGrants(tenant, takeBlocks)
 		if blocks = append(blocks, fresh...); len(blocks) == 0 || u.rounds.Acquire(ctx, 1) != nil {
 			break
 		}
@@ -57,7 +57,7 @@ func (s *Store) uploadGrants(ctx context.Context, tenant string) (hasMore bool) 
 	// Only now, or the loop would take the pending blocks again.
 	for _, states := range results {
 		for state, blocks := range states {
-			h.SetStoreState(blocks, tier.StoreState(state))
+			h.Uploads().SetStoreState(blocks, tier.StoreState(state))
 		}
 	}
 	if ctx.Err() == nil && u.setProblem("grants of "+tenant, problem) {
@@ -67,7 +67,7 @@ func (s *Store) uploadGrants(ctx context.Context, tenant string) (hasMore bool) 
 }
 
 func (s *Store) hasNewGrants(tenant string) bool {
-	return slices.Contains(s.node.Hierarchy.UploadBacklog().WithNewGrants, tenant)
+	return slices.Contains(s.node.Hierarchy.Uploads().UploadBacklog().WithNewGrants, tenant)
 }
 
 // keepGranted makes one attempt to have granted blocks held and stored. owner is as for upload.

@@ -15,7 +15,7 @@ import (
 
 func (n uploadNode) writeGranted(number, blocks int, lifetime time.Duration) chain {
 	c := n.write("t", number, blocks, 16*kib)
-	if got, err := n.node.Hierarchy.Grant(c.ns, c.hashes, lifetime); got.Lifetime == 0 {
+	if got, err := n.node.Hierarchy.Grant(c.ns, c.hashes, lifetime, 0); got.Lifetime == 0 {
 		n.t.Fatalf("Grant = %+v, %v", got, err)
 	}
 	return c

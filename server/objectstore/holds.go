@@ -252,7 +252,7 @@ func (s *Store) admitHolds(ctx context.Context, holds []hold) ([]bool, error) {
 	}
 
 	for {
-		isHeld, isEvicting := s.keeper.holds.admit(holds, s.node.Hierarchy.TenantCount())
+		isHeld, isEvicting := s.keeper.holds.admit(holds, s.node.Hierarchy.Uploads().TenantCount())
 		if !isEvicting {
 			return isHeld, s.saveHolds(ctx)
 		}

@@ -53,7 +53,7 @@ func (s *Store) uploadLoop(ctx context.Context) {
 
 	// A full store has probably evicted the blocks that it lacks. They would only displace better ones.
 	if s.usedBytes.Load() < s.cfg.BudgetBytes/4*3 && s.index.len() < s.cfg.MaxPacks/4*3 {
-		h.QueueAllUploads()
+		h.Uploads().QueueAllUploads()
 	}
 
 	var workers sync.WaitGroup
@@ -65,11 +65,11 @@ func (s *Store) uploadLoop(ctx context.Context) {
 			return
 		case <-s.uploader.stopping:
 			isStopping = true
-		case <-h.UploadsDue():
+		case <-h.Uploads().UploadsDue():
 		case <-time.After(s.cfg.PollInterval):
 		}
 
-		for _, tenant := range h.UploadBacklog().Tenants {
+		for _, tenant := range h.Uploads().UploadBacklog().Tenants {
 			if signals[tenant] == nil {
 				signal := make(chan struct{}, 1)
 				signals[tenant] = signal
@@ -176,7 +176,7 @@ func (s *Store) uploadBacklog(ctx context.Context, tenant string, retries *retry
 		// During an outage, the blocks that do not fit wait in the tiers.
 		var fresh batch
 		if retries.blocks < maxRetryBlocks {
-			fresh.blocks = s.node.Hierarchy.TakeUploads(tenant, takeBlocks)
+			fresh.blocks = s.node.Hierarchy.Uploads().TakeUploads(tenant, takeBlocks)
 		}
 		isFailing = s.uploadBatch(ctx, tenant, fresh, retries) || isFailing
 
@@ -210,7 +210,7 @@ func (s *Store) uploadBatch(ctx context.Context, tenant string, b batch, retries
 		}
 	}
 	s.upload(ctx, tenant, drafts, used)
-	s.node.Hierarchy.EndUploads(b.blocks)
+	s.node.Hierarchy.Uploads().EndUploads(b.blocks)
 	if ctx.Err() != nil {
 		return false
 	}

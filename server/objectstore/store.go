@@ -577,7 +577,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 		Access:        s.Access(),
 	}
 	if s.writer.Load() != nil { // which implies that Connect has returned
-		backlog := s.node.Hierarchy.UploadBacklog()
+		backlog := s.node.Hierarchy.Uploads().UploadBacklog()
 		status.QueuedBlocks = uint64(backlog.Blocks + s.uploader.takenBlocks.Load())
 		status.SkippedBlocks = uint64(backlog.SkippedBlocks + s.uploader.skippedBlocks.Load())
 		if tokens := backlog.RefusedGrantTokens; tokens > 0 {

@@ -426,7 +426,7 @@ func (p *pagesService) Grant(ctx context.Context, m *kvtierv1.GrantRequest) (*kv
 		return &kvtierv1.GrantResponse{}, p.Hierarchy.WithdrawGrant(c.namespace, c.hashes)
 	}
 
-	result, err := p.Hierarchy.GrantSalted(c.namespace, c.hashes, lifetime, tier.SaltHash(m.GetSaltHash()))
+	result, err := p.Hierarchy.Grant(c.namespace, c.hashes, lifetime, tier.SaltHash(m.GetSaltHash()))
 	return &kvtierv1.GrantResponse{
 		Lifetime:     durationpb.New(result.Lifetime),
 		Refusal:      result.Refusal.String(),

@@ -776,7 +776,7 @@ func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 		retention := paging.Retention{Priority: 90, TTL: time.Hour, RefreshOnHit: true}
 		for _, c := range []int{1, 3, 4} {
 			drained.Tiers.Retain(tc.NamespaceID, chain(c, 2), retention, tier.RetainReplace)
-			drained.Tiers.Grant(tc.NamespaceID, chain(c, 1), time.Hour)
+			drained.Tiers.Grant(tc.NamespaceID, chain(c, 1), time.Hour, 0)
 		}
 		hasSettings := func(c int) bool {
 			got, _ := target.Tiers.Settings(tc.NamespaceID, chain(c, 3))

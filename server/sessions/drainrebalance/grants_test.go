@@ -46,7 +46,7 @@ func withGrants(t *testing.T, nodes int, diskMiB int64, test func(*testing.T, *t
 }
 
 func (m *testNode) grant(chainID, n int) tier.Refusal {
-	result, err := m.Tiers.Grant(m.tc.NamespaceID, chain(chainID, n), time.Hour)
+	result, err := m.Tiers.Grant(m.tc.NamespaceID, chain(chainID, n), time.Hour, 0)
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}

@@ -20,7 +20,7 @@ import (
 )
 
 // This file offers a draining node's ordinary blocks to its peers. Each peer decides what it takes; see
-// tier.Hierarchy.AdmitDrain.
+// tier.Cluster.AdmitDrain.
 
 const (
 	maxBatchBytes = 32 << 20
@@ -298,7 +298,7 @@ func (e *evacuation) call(
 	resp, err := e.r.cluster.OfferDrained(
 		ctx,
 		to.id,
-		e.r.tier.DrainOffer(work.ns, work.parts, hashesOf(work.blocks), worth),
+		e.r.tier.Cluster().DrainOffer(work.ns, work.parts, hashesOf(work.blocks), worth),
 	)
 	e.countCopied(resp.GetBytes())
 
