@@ -210,12 +210,6 @@ func (d *Directory) Close() error {
 // commands, so it must be quick, and it must not retain the State.
 func (d *Directory) Read(fn func(*dirstate.State)) { d.readableFSM().read(fn) }
 
-// LongestApply returns the longest time that applying a command took, including lock waits, since
-// the previous call.
-func (d *Directory) LongestApply() time.Duration {
-	return time.Duration(d.current.Load().fsm.longestApply.Swap(0))
-}
-
 // Leader returns the current leader, if this replica knows one.
 func (d *Directory) Leader() (ids.NodeID, bool) {
 	_, raftID := d.current.Load().raft.LeaderWithID()
