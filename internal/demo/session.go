@@ -343,10 +343,9 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	// With the first node stopped, every block must come from a copy.
 	s.Nodes[0] = nil
 	for hashes := range slices.Chunk(uniqueBlocks, scenarioFetchBlocks) {
-		lease, err := s.Nodes[1].Fetch(
-			ctx,
-			client.FetchRequest{Namespace: s.Namespace, Hashes: hashes, Mode: client.ModeSet, Timeout: workload.FetchTimeout},
-		)
+		lease, err := s.Nodes[1].Fetch(ctx, client.FetchRequest{
+			Namespace: s.Namespace, Hashes: hashes, Mode: client.ModeSet, Timeout: workload.FetchTimeout,
+		})
 		if err != nil {
 			return err
 		}
@@ -384,8 +383,9 @@ func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.Bloc
 func (s *sessionScenario) fetchUntilCanceled(ctx, loadCtx context.Context, hashes []paging.BlockHash) error {
 	for first := 0; loadCtx.Err() == nil; first = (first + scenarioFetchBlocks) % len(hashes) {
 		batch := hashes[first:min(first+scenarioFetchBlocks, len(hashes))]
-		lease, err := s.Nodes[1].Fetch(ctx,
-			client.FetchRequest{Namespace: s.Namespace, Hashes: batch, Mode: client.ModeSet, Timeout: workload.FetchTimeout})
+		lease, err := s.Nodes[1].Fetch(ctx, client.FetchRequest{
+			Namespace: s.Namespace, Hashes: batch, Mode: client.ModeSet, Timeout: workload.FetchTimeout,
+		})
 		if err != nil {
 			return err
 		}

@@ -103,8 +103,10 @@ func TestClusterSurvivesDiskFaults(t *testing.T) {
 
 	startFaultCluster(t, func(cfg *harness.NodeConfig) { mountDisk(t, cfg.Dir) }).runFaults([]fault{
 		{
-			name:   "disk of a follower full",
-			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(replay.TargetFollower) },
+			name: "disk of a follower full",
+			inject: func(c *faultCluster) (failover, recovery time.Duration) {
+				return c.fillDisk(replay.TargetFollower)
+			},
 		},
 		{
 			name:   "disk of the leader full",
