@@ -118,7 +118,7 @@ func (c Config) withDefaults() (Config, error) {
 	}
 
 	for _, name := range []string{c.RAMPolicy, c.DiskPolicy} {
-		if _, err := policy.New(name, 1, nil); err != nil {
+		if _, err := policy.New(name, nil); err != nil {
 			return c, fmt.Errorf("tier: %w: %w", err, paging.ErrInvalid)
 		}
 	}

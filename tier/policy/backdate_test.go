@@ -10,7 +10,7 @@ import (
 func TestBackdatedBlockRanksByItsAge(t *testing.T) {
 	const local, start = 5000, math.MaxUint32 - 1000
 	for _, name := range []string{Default, "lru_rev"} {
-		p, err := New(name, 1<<20, nil)
+		p, err := New(name, nil)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -7,7 +7,7 @@ func BenchmarkHit(b *testing.B) {
 	for _, name := range Names() {
 		b.Run(name, func(b *testing.B) {
 			const n = 100_000
-			p := newPolicy(b, name, n)
+			p := newPolicy(b, name)
 			for id := range ID(n) {
 				p.Insert(id, Access{Key: uint64(id), Weight: 1, Position: int32(id % 50), Length: 50})
 			}
@@ -26,7 +26,7 @@ func BenchmarkTurnover(b *testing.B) {
 	for _, name := range Names() {
 		b.Run(name, func(b *testing.B) {
 			const capacity, chainLength = 100_000, 50
-			policy := newPolicy(b, name, capacity)
+			policy := newPolicy(b, name)
 			key := uint64(0)
 			insert := func(id ID) {
 				position := int32(chainLength - 1 - key%chainLength) // each chain is inserted tail first

@@ -10,7 +10,7 @@ func TestVictimIsNeverBlocked(t *testing.T) {
 	for _, name := range Names() {
 		t.Run(name, func(t *testing.T) {
 			for evictable := range ID(numParked) {
-				p, err := New(name, numParked+numUnexamined, nil)
+				p, err := New(name, nil)
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -43,7 +43,7 @@ func TestVictimIsNeverBlocked(t *testing.T) {
 func TestOrderSurvivesBlocking(t *testing.T) {
 	const blocks = recheckLimit
 	for _, callUnblock := range []bool{false, true} {
-		p, err := New("lru_rev", blocks, nil)
+		p, err := New("lru_rev", nil)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -24,13 +24,13 @@
 //
 // # Policies
 //
-// "default" is a hit-density policy, described at type hitDensity. The others are standard policies,
-// specified in testdata/README.md, for comparison on published traces. They use LRU within each
-// non-zero priority. Package sim replays traces against any of them.
+// "default" is a hit-density policy, described at type hitDensity. "lru" and "lru_rev" are specified in
+// testdata/README.md. They also use LRU within each non-zero priority. Package sim replays traces
+// against any of them.
 //
 // # Cost
 //
 // A block costs 32 bytes, plus 24 with a TTL. The default policy adds 8 bytes of history per
 // resident block, 4 bytes per chain, and up to 800 KiB of fixed state. Hit does not allocate in steady state. Calls
-// take constant time, except for LFU and TTLs (logarithmic) and S3-FIFO and W-TinyLFU (amortized).
+// take constant time, except for TTLs (logarithmic).
 package policy

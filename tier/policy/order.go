@@ -17,8 +17,6 @@ type order interface {
 	hide(id ID)
 	// unhide returns a hidden block to the newest or the oldest end of its list.
 	unhide(id ID, newest bool)
-	// resize sets the cache's capacity, in units of weight.
-	resize(capacity int64)
 }
 
 // prioritized adds retention priorities to an order. The inner order ranks priority 0. Blocks of

@@ -7,10 +7,10 @@ import (
 	"testing"
 )
 
-// newPolicy returns the named policy with the given capacity.
-func newPolicy(tb testing.TB, name string, capacity int64) *Policy {
+// newPolicy returns the named policy.
+func newPolicy(tb testing.TB, name string) *Policy {
 	tb.Helper()
-	p, err := New(name, capacity, nil)
+	p, err := New(name, nil)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -87,7 +87,7 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 	for id := range parents {
 		parents[id] = ID(rng.IntN(ids))
 	}
-	policy, err := New(name, capacity, &Blocks{Parent: func(id ID) (ID, bool) {
+	policy, err := New(name, &Blocks{Parent: func(id ID) (ID, bool) {
 		_, resident := reference.weight[parents[id]]
 		return parents[id], resident
 	}})
@@ -153,7 +153,6 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 			}
 		case op == 8 && rng.IntN(20) == 0:
 			capacity = rng.Int64N(200) + 1
-			policy.Resize(capacity)
 		}
 
 		// Evict down to the capacity. Each victim must have the lowest evictable rank.
@@ -181,53 +180,8 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 			t.Fatalf("Len %d, Used %d; want %d, %d",
 				policy.Len(), policy.Used(), len(reference.weight), reference.used())
 		}
-		checkQueueTotals(t, policy, ids)
-	}
-}
-
-// checkQueueTotals checks the totals that each eviction order maintains against the blocks with IDs
-// below ids.
-func checkQueueTotals(t *testing.T, p *Policy, ids int) {
-	t.Helper()
-	sums := map[uint8]int64{}
-	resident := 0
-	for id := range ids {
-		if n := p.blocks.lookup(ID(id)); n != nil && n.state != absent {
-			sums[n.queue] += int64(n.weight)
-			resident++
-		}
-	}
-
-	if r, ok := p.order.(*hitDensity); ok {
-		if r.resident != resident {
-			t.Fatalf("hitDensity counts %d resident blocks, want %d", r.resident, resident)
-		}
-		return
-	}
-
-	switch o := p.order.(*prioritized).order.(type) {
-	case *slru:
-		if o.protectedWeight != sums[protected] {
-			t.Fatalf("slru: protectedWeight = %d, want %d", o.protectedWeight, sums[protected])
-		}
-	case *s3fifo:
-		if o.weight != [2]int64{sums[small], sums[main]} {
-			t.Fatalf("s3fifo: queue weights = %v, want %v", o.weight, sums)
-		}
-		if o.ghost.weight > o.ghost.limit || len(o.ghost.fifo) > 2*len(o.ghost.seqByKey)+65 {
-			t.Fatalf(
-				"s3fifo: ghost queue has %d keys of weight %d (limit %d) in %d entries; want it within both bounds",
-				len(o.ghost.seqByKey),
-				o.ghost.weight,
-				o.ghost.limit,
-				len(o.ghost.fifo),
-			)
-		}
-	case *wtinylfu:
-		if o.windowWeight != sums[window] || o.mainWeight != sums[probation]+sums[protected] ||
-			o.main.protectedWeight != sums[protected] {
-			t.Fatalf("wtinylfu: window %d, main %d, protected %d; want the weights %v",
-				o.windowWeight, o.mainWeight, o.main.protectedWeight, sums)
+		if o, ok := policy.order.(*hitDensity); ok && o.resident != len(reference.weight) {
+			t.Fatalf("hitDensity counts %d resident blocks, want %d", o.resident, len(reference.weight))
 		}
 	}
 }
@@ -237,7 +191,7 @@ func TestLRUOrder(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	r := rand.New(rand.NewPCG(seed, 0))
-	p := newPolicy(t, "lru_rev", 1)
+	p := newPolicy(t, "lru_rev")
 	var want []ID
 	for range 5000 {
 		id := ID(r.IntN(100))
@@ -275,7 +229,7 @@ func evictAll(p *Policy, now int64) (order []ID) {
 // Blocks are evicted by priority. Expired blocks join priority 0 as its newest members.
 func TestPriorityAndTTL(t *testing.T) {
 	forEachPolicy(t, func(t *testing.T, name string) {
-		p := newPolicy(t, name, 100)
+		p := newPolicy(t, name)
 		retention := []struct {
 			priority uint8
 			expires  int64
@@ -308,7 +262,7 @@ func TestPriorityAndTTL(t *testing.T) {
 // A block that is hit after its TTL has passed does not regain its priority.
 func TestHitAfterTTL(t *testing.T) {
 	forEachPolicy(t, func(t *testing.T, name string) {
-		p := newPolicy(t, name, 100)
+		p := newPolicy(t, name)
 		p.Insert(0, Access{Key: 10, Weight: 1, Priority: 90, Expires: 5})
 		p.Insert(1, Access{Key: 11, Weight: 1})
 		p.Insert(2, Access{Key: 12, Weight: 1, Priority: 1})
@@ -329,7 +283,7 @@ func TestHitAfterTTL(t *testing.T) {
 // Retained blocks are evicted in LRU order, and rejoin the main order when their retention ends.
 func TestRetainedHits(t *testing.T) {
 	forEachPolicy(t, func(t *testing.T, name string) {
-		p := newPolicy(t, name, 100)
+		p := newPolicy(t, name)
 		for id := range ID(4) {
 			p.Insert(id, Access{Key: uint64(id), Weight: 1, Priority: 5})
 		}
@@ -358,7 +312,7 @@ func TestRetainedHits(t *testing.T) {
 func TestVictimIsBounded(t *testing.T) {
 	const blocks, limit = 5000, scanLimit + 2*recheckLimit + 1
 	forEachPolicy(t, func(t *testing.T, name string) {
-		policy := newPolicy(t, name, blocks)
+		policy := newPolicy(t, name)
 		for id := range ID(blocks) {
 			policy.Insert(id,
 				Access{Key: uint64(id), Weight: 1, Priority: uint8(id % 3), Position: int32(id % 40), Length: 40})
@@ -401,12 +355,12 @@ func TestVictimIsBounded(t *testing.T) {
 func TestSharedBlocks(t *testing.T) {
 	forEachPolicy(t, func(t *testing.T, name string) {
 		var blocks Blocks
-		tenantA, err := New(name, 10, &blocks)
+		tenantA, err := New(name, &blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		tenantB, err := New(name, 10, &blocks)
+		tenantB, err := New(name, &blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -435,7 +389,7 @@ func TestSharedBlocks(t *testing.T) {
 }
 
 func TestMisusePanics(t *testing.T) {
-	p := newPolicy(t, "default", 10)
+	p := newPolicy(t, "default")
 	p.Insert(1, Access{})
 	for what, f := range map[string]func(){
 		"Insert of a resident block": func() { p.Insert(1, Access{}) },
@@ -463,7 +417,7 @@ func TestNodeSize(t *testing.T) {
 func TestHitDoesNotAllocate(t *testing.T) {
 	forEachPolicy(t, func(t *testing.T, name string) {
 		const n = 10000
-		p := newPolicy(t, name, n)
+		p := newPolicy(t, name)
 		for id := range ID(n) {
 			p.Insert(id, Access{Key: uint64(id), Weight: 1, Position: int32(id % 50), Length: 50})
 		}
@@ -486,7 +440,7 @@ func TestHitDoesNotAllocate(t *testing.T) {
 
 // A model gives a new policy the ranking of the one that learned it.
 func TestModelIsRestored(t *testing.T) {
-	learner := newPolicy(t, Default, 100)
+	learner := newPolicy(t, Default)
 	for id := range ID(100) {
 		learner.Insert(id, Access{Key: uint64(id), Weight: 1})
 	}
@@ -496,7 +450,7 @@ func TestModelIsRestored(t *testing.T) {
 
 	// All reuse came after 100 ticks, so the block that was used last has the longest wait.
 	for model, want := range map[*Model]ID{nil: 0, learner.Model(): 1} {
-		p := newPolicy(t, Default, 100)
+		p := newPolicy(t, Default)
 		p.SetModel(model)
 		p.Insert(0, Access{Key: 0, Uses: 9, Restored: true, Now: 1})
 		for now := range int64(50) {

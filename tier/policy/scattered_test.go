@@ -6,7 +6,7 @@ import "testing"
 func TestScatteredChainsAreEvictedByLastUse(t *testing.T) {
 	const leaves = 20
 	for pieces, wantOldest := range map[ID]bool{0: false, 4: false, 5: true, leaves - 1: true} {
-		p := newPolicy(t, Default, leaves)
+		p := newPolicy(t, Default)
 		p.Insert(0, Access{Uses: 8})
 		for id := ID(1); id < leaves; id++ {
 			a := Access{Key: uint64(id)}

@@ -117,8 +117,8 @@ func TestGolden(t *testing.T) {
 	entries += checkGoldenTrace(t, conversationTrace, fullTrace)
 
 	// Guard against silently skipped entries. Each trace has one for unlimited capacity. The two
-	// short traces have 9 policies at 2 capacities, and the long one has 7 policies per capacity.
-	if want := 2*(1+2*9) + 1 + 7*len(fullTrace.Capacity); entries != want {
+	// short traces have 3 policies at 2 capacities, and the long one has 3 policies per capacity.
+	if want := 2*(1+2*3) + 1 + 3*len(fullTrace.Capacity); entries != want {
 		t.Errorf("compared %d entries, want %d", entries, want)
 	}
 }

@@ -345,6 +345,10 @@ type residentBlock struct {
 }
 
 func newCache(name string, capacity int64) (*cache, error) {
+	if capacity < 1 {
+		return nil, fmt.Errorf("capacity %d: want at least 1", capacity)
+	}
+
 	c := &cache{capacity: capacity, ids: make(map[uint64]policy.ID)}
 	c.makeRoom = c.evictVictim
 	c.borrowed.resident = map[uint64]bool{}
@@ -354,7 +358,7 @@ func newCache(name string, capacity int64) (*cache, error) {
 	}
 
 	var err error
-	c.policy, err = policy.New(name, capacity, &policy.Blocks{Parent: parentOf})
+	c.policy, err = policy.New(name, &policy.Blocks{Parent: parentOf})
 	return c, err
 }
 
