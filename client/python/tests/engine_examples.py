@@ -134,7 +134,7 @@ def test_quick_start(tmp_path: Path) -> None:
     page = (ROOT / "docs/quickstart.md").read_text()
     install, *steps = re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     requirements = re.search(r"uv pip install (.*) bin/wheel/\*\.whl", install)
-    assert requirements[1] in (ROOT / "Makefile").read_text()
+    assert requirements[1] in (ROOT / ".ci/make/tools.mk").read_text()
 
     path = f"{Path(BINARY).parent}:{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = {name: value for name, value in os.environ.items() if not name.startswith(("KVTIER_", "VLLM_"))}

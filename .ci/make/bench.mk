@@ -1,0 +1,106 @@
+##@ Benchmarks
+
+.PHONY: bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-plots gpu-check \
+	test-bench test-bench-record test-bench-scale test-bench-peers test-bench-vllm test-bench-cluster \
+	test-bench-plots
+
+# Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
+SCALE        ?= 1
+SCALE_PHASES ?= Node Directory CatchUp
+
+bench-scale: ## Measure the metadata of a full-size node and of a 64-node directory (needs 16 GiB)
+	$(GO) run ./internal/check/failpoint/overlay -hollow bin/hollow
+	$(GO) build -ldflags '-s -w' -overlay bin/hollow/overlay.json -o bin/hollow/ ./cmd/kvtier
+	$(GO_TEST) -c -tags scale -overlay bin/hollow/overlay.json -o bin/hollow/ ./bench/scale
+	for phase in $(SCALE_PHASES); do KVTIER_HOLLOW_BIN=$(CURDIR)/bin/hollow/kvtier bin/hollow/scale.test \
+		-test.v -test.timeout 1h -test.run "^Test$$phase\$$" -divisor $(SCALE) || exit 1; done
+
+# These targets write JSON to RESULTS. To publish a run, set it to docs/benchmarks and run bench-plots.
+RESULTS    ?= bin/results
+BENCHFLAGS ?=
+
+bench-record: build ## Run each benchmark of docs/benchmarks.md several times and keep the results
+	$(PYTHON) bench/scripts/record.py --json $(RESULTS)/kvtier.json $(BENCHFLAGS)
+
+bench-peers: build $(PEERS)/ready ## Compare with Redis, Mooncake Store and LMCache (installs 6 GB)
+	$(PEERS)/bin/python bench/scripts/peers.py --json $(RESULTS)/peers.json $(BENCHFLAGS)
+
+bench-vllm: build $(ENGINES)/ready ## Compare kvtier with vLLM's own offloading and LMCache, on CPU vLLM
+	PYTHONPATH=bench/scripts:examples:client/python/src:$(ENGINES)/lmcache $(ENGINE_PYTHON) \
+		bench/scripts/vllm_chat.py --json $(RESULTS)/vllm.json $(BENCHFLAGS)
+
+# PYTHONHASHSEED gives all engines the same block hashes. Further threads would only spin.
+BENCH_CLUSTER = PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEVEL=ERROR DO_NOT_TRACK=1 \
+	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests:$(ENGINES)/lmcache:$(MOONCAKE) \
+	$(ENGINE_PYTHON) -m cluster
+
+bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about three hours)
+	$(BENCH_CLUSTER) --json $(RESULTS)/cluster.json $(BENCHFLAGS)
+
+bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes of one short run of bench-cluster
+	$(BENCH_CLUSTER) --check
+
+bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
+	$(PLOTS)/bin/python bench/scripts/publish.py
+
+WHEEL_PLATFORM = manylinux2014_$(if $(filter arm64,$(TARGET_ARCH)),aarch64,x86_64)
+
+# Of the client's dependencies, vLLM lacks only xxhash. The package has it for each Python that vLLM supports.
+gpu-check: $(STUB_IF_AMD64) ## Package bin/gpu-check; copy it to a GPU machine and execute its run.sh
+	rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
+	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
+	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/kvtier ./cmd/kvtier && gzip $(GPU_CHECK)/kvtier
+	$(GO) test -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
+	cp $(STUB_IF_AMD64) bench/gpucheck/*.py bench/gpucheck/run.sh bench/scripts/host_offloading.py $(GPU_CHECK)/
+	$(PYTHON) -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $(GPU_CHECK)/python ./client/python
+	for version in 3.11 3.12 3.13 3.14; do \
+		$(PYTHON) -m pip download -q --disable-pip-version-check --only-binary :all: --python-version $$version \
+			--platform $(WHEEL_PLATFORM) -d $(GPU_CHECK) xxhash==4.1.0 && \
+		$(PYTHON) -m zipfile -e $(GPU_CHECK)/*.whl $(GPU_CHECK)/python && rm $(GPU_CHECK)/*.whl || exit 1; done
+	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
+	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }
+
+# Each published benchmark runs at a tiny size, on generated traces and a model with random weights. The figures
+# mean nothing. test-engine-examples runs the Python client's benchmark.
+TINY         := bin/tiny
+RUN_TINY     := env -u KVTIER_TRACES $(MAKE) RESULTS=$(TINY)/results
+BENCH_SUITES := $(addprefix test-bench-,record scale peers vllm cluster plots)
+
+TINY_CHATS := --model $(TINY)/model --chats 4 --concurrency 1 --overflow-turns 1 \
+	--document-tokens 128 --message-tokens 8 --reply-tokens 2
+
+# Every system, and every scenario. Each product has its own code for a restart and for a scale-in.
+TINY_CLUSTER_CASES := round-robin/* restart/* scale-in/* large-disks/* 2x/* sticky/kvtier-ram roomy/kvtier-ram
+
+test-bench: $(BENCH_SUITES) ## Run every published benchmark at a tiny size
+
+test-bench-record: build
+	$(RUN_TINY) bench BENCHFLAGS=--tiny
+	bin/kvtier-bench object-store --tiny
+	mkdir -p $(TINY) && bin/kvtier-bench trace | sed -n 1,200p >$(TINY)/conversation_trace.jsonl
+	$(RUN_TINY) bench-record KVTIER_TRACES=$(TINY) BENCHFLAGS='--runs 1 -- --tiny'
+
+test-bench-scale:
+	$(RUN_TINY) bench-scale SCALE=256
+
+test-bench-peers:
+	$(RUN_TINY) bench-peers BENCHFLAGS='--rounds 1'
+
+# Most of the time goes to starting 18 engines, so each has only one process. With LMCache, vLLM fails to start
+# in that way.
+test-bench-vllm: $(ENGINES)/ready
+	PYTHONPATH=examples:client/python/src $(ENGINE_PYTHON) -c 'import model; model.save_random_model("$(TINY)/model")'
+	$(RUN_TINY) bench-vllm VLLM_ENABLE_V1_MULTIPROCESSING=0 \
+		BENCHFLAGS='$(TINY_CHATS) --modes none offloading_cpu offloading_file copy in_place'
+	$(RUN_TINY) bench-vllm RESULTS=$(TINY)/lmcache BENCHFLAGS='$(TINY_CHATS) --modes lmcache'
+
+test-bench-cluster:
+	rm -f $(TINY)/results/cluster.json
+	$(RUN_TINY) bench-cluster BENCHFLAGS="--runs 1 --requests 20 $(TINY_CLUSTER_CASES:%='%')"
+
+# This works on a copy of the page: first with the published results, and then with those of the targets above.
+test-bench-plots:
+	rm -rf $(TINY)/docs && mkdir -p $(TINY)/docs && cp -r docs/benchmarks docs/benchmarks.md $(TINY)/docs
+	$(RUN_TINY) bench-plots KVTIER_DOCS=$(TINY)/docs
+	for file in $(TINY)/results/*.json; do [ ! -e $$file ] || cp $$file $(TINY)/docs/benchmarks; done
+	$(RUN_TINY) bench-plots KVTIER_DOCS=$(TINY)/docs

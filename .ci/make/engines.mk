@@ -1,0 +1,93 @@
+##@ Demos and tests with real engines
+
+.PHONY: demo-engine demo-migration demo-failover test-llmd-picker test-vllm-releases test-budgets test-shapes
+
+demo-engine: build $(ENGINES)/ready ## Measure TTFT with a small model in transformers and vLLM
+	$(ENGINE_PYTHON) examples/transformers_demo.py --kvtier bin/kvtier
+	$(ENGINE_PYTHON) examples/vllm_demo.py --kvtier bin/kvtier
+
+demo-migration: build $(ENGINES)/ready $(NGINX) ## Drain a node mid-conversation, with two vLLM servers and nginx
+	$(ENGINE_PYTHON) examples/migration_demo.py --kvtier bin/kvtier
+
+demo-failover: build $(ENGINES)/ready $(NGINX) ## Kill a vLLM server and its node mid-reply, and continue on another
+	$(ENGINE_PYTHON) examples/failover_demo.py --kvtier bin/kvtier
+
+# Each engine group runs in its own process, because vLLM allows one connector per process and some
+# groups have private packages in $(ENGINES)/GROUP.
+ENGINE_GROUPS      := scheduling vllm inplace audit models transformers tier lmcache sglang run examples sessions events pinned
+tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
+	engine_vllm_weights.py engine_vllm_inputs.py engine_vllm_usage.py engine_vllm_audit.py engine_vllm_grants.py \
+	engine_vllm_sharing.py engine_vllm_nans.py engine_vllm_hybrid.py
+tests-audit        := engine_vllm_audit_model.py
+tests-inplace      := engine_vllm_inplace.py
+tests-models       := engine_vllm_models.py
+tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py engine_vllm_serve_weights.py \
+	engine_vllm_serve_caching.py
+tests-transformers := engine_transformers.py engine_transformers_kinds.py engine_pool.py engine_tensors.py
+tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py engine_vllm_tier_serve.py
+tests-lmcache      := engine_lmcache.py engine_lmcache_serve.py
+tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_linker.py engine_sglang_serve.py
+tests-run          := engine_run.py
+tests-examples     := engine_examples.py
+tests-sessions     := engine_vllm_sessions.py
+tests-events       := engine_vllm_events.py
+tests-llmd         := engine_llmd.py
+
+# Cached bytecode halves an engine's startup time.
+ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
+
+ENGINE_SUITES := $(ENGINE_GROUPS:%=test-engine-%) test-vllm-releases test-engine-llmd demo-migration demo-failover
+
+test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
+	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
+		$(PYTESTFLAGS) $(addprefix client/python/tests/,$(tests-$*))
+
+test-engine-run: wheel
+test-engine-events: $(ENGINES)/llmd
+test-engine-llmd: test-llmd-picker
+
+# Without optimization, llm-d's dependencies compile in a few minutes. They need a newer Go, which the
+# go command downloads.
+LLMD_GO    := GOTOOLCHAIN=go1.27.5 $(GO) -C deploy/llmd
+LLMD_FLAGS := -gcflags='all=-N -l -dwarf=false'
+
+test-llmd-picker: ## Test the plug-in for llm-d, and build the picker that test-engine-llmd runs
+	$(LLMD_GO) test -vet=off $(LLMD_FLAGS) .
+	$(LLMD_GO) build $(LLMD_FLAGS) -o $(CURDIR)/bin/llmd/ . ./testdata/pick
+
+# vLLM's official wheel has no CPU kernels. These variables make it use host tensors and run Triton
+# kernels in the interpreter.
+WHEEL_ENV := VLLM_TARGET_DEVICE=cpu CUDA_VISIBLE_DEVICES= TRITON_INTERPRET=1 $(WITH_STUB) $(WITH_DAEMON) \
+	PYTHONDONTWRITEBYTECODE=
+
+# These test the official wheel in the environment $1, and print its version.
+wheel-pytest = $(WHEEL_ENV) $1/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
+test-wheel-in = $(wheel-pytest) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py) && \
+	$(wheel-pytest) client/python/tests/engine_vllm_triton.py
+vllm-version-in = $1/bin/python -c 'import importlib.metadata as m; print(m.version("vllm"))'
+
+test-engine-pinned: build $(CUDA_STUB) $(PINNED)/ready ## Test the vLLM adapters with the newest supported release
+	$(call test-wheel-in,$(PINNED))
+
+test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest release, if it is not the pinned one
+	$(call install-vllm,$(LATEST),--upgrade-package vllm vllm)
+	if [ "$$($(call vllm-version-in,$(LATEST)))" = $(PINNED_VLLM) ]; then echo "$(PINNED_VLLM) is the newest"; \
+		else $(call test-wheel-in,$(LATEST)); fi
+
+test-vllm-releases: $(PYENV)/ready ## Compare the source of the vLLM releases that share pages
+	$(PYENV)/bin/python -m pytest $(PYTESTFLAGS) client/python/tests/engine_vllm_releases.py
+
+# These run the CUDA build of PyTorch on a recording CUDA runtime, which must be loaded first.
+test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, and their waits for the device
+	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
+		client/python/tests/engine_vllm_copy_budgets.py
+	$(WHEEL_ENV) CUDA_VISIBLE_DEVICES=0,1,2,3,4,5,6,7 $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
+		$(addprefix client/python/tests/engine_vllm_,traffic_budgets.py budgets.py waits.py)
+	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
+		client/python/tests/engine_sglang_budgets.py
+
+# The replays with nodes of 1 GiB take several minutes, so .ci/run leaves them out.
+test-shapes: build $(PINNED)/ready ## Test public models at their real size, and the hits of recurrent hybrids
+	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
+		client/python/tests/engine_vllm_shapes.py
+	$(call wheel-pytest,$(PINNED)) $(addprefix client/python/tests/engine_vllm_,hybrid.py hybrid_prefill.py)

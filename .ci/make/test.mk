@@ -1,0 +1,98 @@
+##@ Tests
+
+.PHONY: test-go test-python test-e2e-go test-e2e-python test-failpoints test-upgrade test-wheel soak torture fuzz
+
+# Narrow a run with, for example: make test-go PKGS=./tier/... TESTFLAGS='-run Fetch -count=10'
+PKGS        ?= ./...
+TESTFLAGS   ?=
+PYTESTFLAGS ?=
+
+WITH_STUB   := KVTIER_CUDA_STUB=$(CURDIR)/$(CUDA_STUB)
+WITH_DAEMON := KVTIER_BIN=$(CURDIR)/bin/kvtier
+GO_TEST     := $(GO) test -vet=off
+PYTEST      := $(WITH_STUB) $(WITH_DAEMON) $(PYENV)/bin/python -m pytest client/python $(PYTESTFLAGS)
+
+test-go: $(STUB_IF_AMD64)
+	$(WITH_STUB) $(GO_TEST) -short -parallel 8 $(TESTFLAGS) $(PKGS)
+
+test-python: build $(PYENV)/ready
+	$(PYTEST) -m "not e2e"
+
+# Settings of test-race.
+#
+# The race detector needs cgo. The pebblegozstd tag avoids compiling Pebble's C zstd, which the
+# released binary does not use.
+#
+# In Go 1.26, the race detector can crash when two threads access the timers of one synctest bubble.
+# Packages that simulate clusters in fake time therefore run on one CPU.
+RACE_TEST      := $(WITH_STUB) CGO_ENABLED=1 $(GO_TEST) -race -tags pebblegozstd
+RACE_FLAGS     ?= -short -timeout 20m
+FAKE_TIME_PKGS := /server/(cluster(/(directory|member|peer|transport))?|sessions(/drainrebalance)?)$$
+
+# -count=1 is needed because the test cache does not notice a rebuilt daemon.
+test-e2e-go: build $(STUB_IF_AMD64)
+	$(WITH_STUB) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 30m $(TESTFLAGS) $(PKGS)
+
+test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(NGINX)
+	$(PYTEST) -m e2e
+
+# Negative controls: inject bugs through a build overlay and check that the tests detect them.
+FAILPOINT_FLAGS := -tags e2e,failpoint -overlay bin/failpoints/overlay.json
+
+test-failpoints:
+	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
+	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/ ./cmd/kvtier ./cmd/kvtier-bench
+	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
+		-run Failpoint $(TESTFLAGS) $$(find ./internal ./server ./tier -name failpoint_test.go -printf '%h\n')
+
+# The programs are the recorded release, the working tree, and an overlay that imitates the release after the tree's.
+RELEASED      ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)
+UPGRADE       := $(CURDIR)/bin/upgrade
+UPGRADE_BUILD := build -buildvcs=false -ldflags '-s -w'
+
+test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous release, roll it back, and finalize
+	@git cat-file -e $(RELEASED) || { echo "this clone lacks the release; run git fetch origin $(RELEASED)"; exit 1; }
+	rm -rf $(UPGRADE) && mkdir -p $(UPGRADE)/source
+	git archive $(RELEASED) | tar -x -C $(UPGRADE)/source
+	$(GO) -C $(UPGRADE)/source $(UPGRADE_BUILD) -o $(UPGRADE)/released ./cmd/kvtier
+	cd $(UPGRADE) && awk '$$1 == "Current" { printf "%s", $$4 }' source/internal/release/release.go >released-version
+	mv $(UPGRADE)/source/client/python/src $(UPGRADE)/python-released && rm -rf $(UPGRADE)/source
+	cp -r client/python/src $(UPGRADE)/python-current
+	$(GO) $(UPGRADE_BUILD) -o $(UPGRADE)/current ./cmd/kvtier
+	$(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE)
+	$(GO) $(UPGRADE_BUILD) -overlay $(UPGRADE)/overlay.json -o $(UPGRADE)/next ./cmd/kvtier
+	KVTIER_BIN=$(UPGRADE)/current KVTIER_UPGRADE=$(UPGRADE) KVTIER_PYTHON=$(CURDIR)/$(PYENV)/bin/python \
+		$(GO_TEST) -tags e2e,upgrade -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./internal/e2e
+
+# Installs the client alone, and then the wheel with the command, in a clean environment with only their
+# declared dependencies.
+WHEEL_TEST := bin/wheel-test
+
+test-wheel: wheel
+	rm -rf $(WHEEL_TEST)
+	$(PYTHON) -m venv $(WHEEL_TEST)
+	$(WHEEL_TEST)/$(PIP_INSTALL) ./client/python
+	$(WHEEL_TEST)/bin/python -m kvtier.check --socket /nonexistent.sock | grep 'kvtier serve' >/dev/null
+	$(WHEEL_TEST)/bin/python client/python/tests/wheel.py bin/kvtier
+	$(WHEEL_TEST)/$(PIP_INSTALL) --force-reinstall --no-deps bin/wheel/*.whl
+	$(WHEEL_TEST)/bin/python client/python/tests/wheel.py $(WHEEL_TEST)/bin/kvtier
+	$(WHEEL_TEST)/bin/kvtier run --ram 256MiB --nvme 0 -- $(WHEEL_TEST)/bin/python -m kvtier.check
+	grep -q google.golang.org/grpc $(WHEEL_TEST)/lib/*/site-packages/kvtier-*/licenses/THIRD_PARTY_NOTICES
+
+SOAK ?= 20m
+
+soak: build ## Run a cluster under kills, pauses and partitions, and report its resource use over time
+	KVTIER_SOAK=$(SOAK) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 24h -v -run TestSoak ./internal/e2e
+
+SEED   ?= 0
+ROUNDS ?= 200
+
+torture: ## Run the randomized and crash tests for hours, with the race detector
+	KVTIER_TORTURE=$(ROUNDS) KVTIER_SEED=$(SEED) \
+		$(MAKE) test-race RACE_FLAGS='-tags e2e,pebblegozstd -count=1 -timeout 12h'
+
+FUZZTIME ?= 2m
+
+fuzz: ## Fuzz the gRPC services and the router API of a running node, for FUZZTIME each
+	$(GO) test ./server -run '^$$' -fuzz '^FuzzServices$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x
+	$(GO) test ./server -run '^$$' -fuzz '^FuzzRouterAPI$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x
