@@ -36,7 +36,7 @@ func (c *Client) WriteBlocks(
 
 	o.Rows = nil
 	r.Durable = r.Durable || o.Durable
-	r.Local = r.Local || (o.Retention != nil && o.Retention.Priority > 0)
+	r.Local = r.Local || (o.Retention != nil && (o.Retention.Priority > 0 || o.Retention.LowValue))
 	w := &blockWriter{
 		client:     c,
 		options:    o,

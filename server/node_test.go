@@ -116,7 +116,7 @@ func expectedPage(n int, hash paging.BlockHash, part int) []byte {
 // write stores blocks with the contents of fillPage, and returns their outcomes.
 func write(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) []client.Outcome {
 	t.Helper()
-	return writeRequest(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
+	return writeRequest(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes, Local: true})
 }
 
 func writeRequest(t testing.TB, c *client.Client, req client.ReserveRequest) []client.Outcome {

@@ -3,6 +3,7 @@ package tier
 import (
 	"fmt"
 	"slices"
+	"sync/atomic"
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
@@ -21,6 +22,7 @@ type tenant struct {
 	namespaces  paging.NamespaceUsage
 	newest      map[string]*namespace // by model: the one that was registered last
 	traffic     map[string]*Traffic   // by ModelName
+	useReports  atomic.Int32          // see reportUse
 	prefetches  int64                 // number of prefetches that are still loading
 	handovers   container.List        // see handover.go; oldest first
 	uploadHolds container.List        // likewise

@@ -645,6 +645,23 @@ func TestServingPeersEvictsNothing(t *testing.T) {
 	})
 }
 
+// A holder would evict the window pages of a shorter prompt as spare.
+func TestSaveWithWindowsDoesNotRelyOnAPeer(t *testing.T) {
+	for want, ns := range map[paging.Outcome]*paging.Namespace{
+		paging.OutcomeExists:    testNamespaces()["ranks"],
+		paging.OutcomeCommitted: slidingWindowNamespace(),
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			peer := &fakePeer{testCache: openCache(t, ns, 4*mib, tier.Config{})}
+			cache := openCache(t, ns, 4*mib, tier.Config{Peers: peer})
+			peer.putPrefix(promptHashes(1, 8))
+			if got := cache.putPrefix(promptHashes(1, 2)); got[0] != want || got[1] != want {
+				t.Errorf("got %v, want %v", got, want)
+			}
+		})
+	}
+}
+
 // A part read from a peer completes the block.
 func TestMissingPartFromAnotherNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -732,7 +749,9 @@ type hookedPeer struct {
 }
 
 func (f *hookedPeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, remoteParts []paging.PartSet) {
-	f.onLocate()
+	if f.onLocate != nil {
+		f.onLocate()
+	}
 	f.fakePeer.Locate(ns, hashes, remoteParts)
 }
 

@@ -101,6 +101,12 @@ func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.Block
 	}
 }
 
+// isBeingRefetched reports whether a block is waiting to be read again.
+func (n *namespace) isBeingRefetched(hash *paging.BlockHash) bool {
+	_, isWaiting := n.tenant.refetches.waiting[policyKey(n, hash)]
+	return isWaiting
+}
+
 // startRefetchLocked runs r after the tenant's other ready refetches, unless the hierarchy has closed.
 func (h *Hierarchy) startRefetchLocked(r *refetch) {
 	queue := &r.ns.tenant.refetches

@@ -19,9 +19,33 @@ import (
 // maxIdle is an idle time that the holder of an offered block does not take for a recent use.
 const maxIdle = 30 * 24 * time.Hour
 
+// maxUseReports limits the calls of reportUse that one tenant has under way.
+const maxUseReports = 16
+
+// isOrdinary reports whether a peer's copy is enough for a write.
+func (req *ReserveRequest) isOrdinary() bool { return !req.Local && !req.Durable && !req.Handover }
+
+// reportUse tells the holders of a prompt's blocks, in the background, that an engine here has found them in its own
+// cache. Otherwise they would evict a prefix that is in use, and that this node has not saved.
+func (h *Hierarchy) reportUse(ns paging.NamespaceID, hashes []paging.BlockHash) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	n, err := h.namespaceLocked(ns)
+	if err != nil || n.tenant.borrows.IsUnused() || n.tenant.useReports.Load() >= maxUseReports {
+		return
+	}
+	req := &ReserveRequest{Namespace: ns, Hashes: slices.Clone(hashes)}
+	n.tenant.useReports.Add(1)
+	h.lifecycle.workers.Go(func() {
+		defer n.tenant.useReports.Add(-1)
+		h.askPeersToKeep(h.lifecycle.requestCtx, req)
+	})
+}
+
 // askPeersToKeep returns the blocks of a save that peers have promised to keep. It takes at most half of ctx's time.
 func (h *Hierarchy) askPeersToKeep(ctx context.Context, req *ReserveRequest) map[paging.BlockHash]bool {
-	if h.cfg.Peers == nil || req.Local || req.Durable || req.Handover || len(req.Hashes) > paging.MaxCallBlocks {
+	if h.cfg.Peers == nil || !req.isOrdinary() || len(req.Hashes) > paging.MaxCallBlocks {
 		return nil
 	}
 	claimed := make([]paging.PartSet, len(req.Hashes))
@@ -46,9 +70,10 @@ func (h *Hierarchy) offersOfSave(req *ReserveRequest, claimed []paging.PartSet) 
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	// An offer does not restart a maximum age, so the holder would let the blocks expire early.
+	// An offer does not restart a maximum age, so the holder would let the blocks expire early. Nor does it say
+	// where the prompt ends, so the holder might evict the sliding-window pages or recurrent states that a hit needs.
 	n, err := h.namespaceLocked(req.Namespace)
-	if err != nil || n.tenant.quota.MaxAge > 0 || req.FirstBlock < 0 {
+	if err != nil || n.tenant.quota.MaxAge > 0 || !n.windowedParts.IsEmpty() || req.FirstBlock < 0 {
 		return nil
 	}
 
@@ -87,7 +112,8 @@ func (res *Reservation) leaveToPeerLocked(i int, hash *paging.BlockHash, now tim
 	h.metrics.SkippedBlocks++
 	h.borrowVersion.Add(1)
 	save := policy.Borrow{
-		Length: int32(res.first + len(res.rows)), Second: use.now, Position: uint32(res.first + i), OtherRank: use.otherRank,
+		Length: int32(res.first + len(res.rows)), Second: use.now,
+		Position: uint32(res.first + i), OtherRank: use.otherRank,
 	}
 	if isPopular = history.Add(key, save, n.blockSlotBytes, h.catalog.ram.shares[n.tenant.num].limit); isPopular {
 		h.catalog.metrics.Adoptions[adoptRepeat]++

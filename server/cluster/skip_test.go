@@ -63,15 +63,32 @@ func TestSaveSkipsWhatAPeerKeepsUntilItIsPopular(t *testing.T) {
 }
 
 // Otherwise the holder would evict a prefix that is in use, and that no other node has.
-func TestSkippedSaveIsAUseOnTheHolder(t *testing.T) {
+func TestHolderLearnsOfUses(t *testing.T) {
 	t.Parallel()
-	withHeldPrompt(t, func(tc *testCluster) { tc.RAMMiB, tc.DiskMiB = 2, 0 }, func(p *heldPrompt) {
-		writePrompts(1, 24, p.holder)
-		p.save()
-		writePrompts(24, 44, p.holder)
-		if got := p.holder.ReadLocal(p.req.Hashes); got != promptBlocks || p.stored() != 0 {
-			p.T.Errorf("the holder has %d blocks, and the saver %d", got, p.stored())
+	withHeldPrompt(t, withDisks, func(p *heldPrompt) {
+		touch := func() { p.check(p.saver.Tiers.Touch(p.NamespaceID, p.req.Hashes)) }
+		for i, use := range []func(){func() { p.save() }, touch} {
+			time.Sleep(time.Minute)
+			usedAt := time.Now().Unix()
+			use()
+			time.Sleep(time.Second)
+			state := p.holder.Tiers.BlockState(paging.BlockID{Namespace: p.NamespaceID, Hash: p.req.Hashes[0]})
+			if int64(state.LastUsed) != usedAt || p.stored() != 0 {
+				p.T.Errorf("use %d was at %d, but the holder's last is at %d", i, usedAt, state.LastUsed)
+			}
 		}
+	})
+}
+
+// Some adapters name only a batch's parent, and not its position.
+func TestSkippedBatchesFormOneChain(t *testing.T) {
+	t.Parallel()
+	withHeldPrompt(t, withDisks, func(p *heldPrompt) {
+		head, tail := p.req.Hashes[:8], p.req.Hashes[8:]
+		p.saver.Save(tier.ReserveRequest{Hashes: head}, clustertest.Page)
+		p.saver.Save(tier.ReserveRequest{Hashes: tail, Parent: head[7]}, clustertest.Page)
+		p.check(p.saver.Tiers.Adopt(p.NamespaceID, p.req.Hashes, false))
+		p.Eventually(time.Second, "a local copy", func() bool { return p.stored() == promptBlocks })
 	})
 }
 

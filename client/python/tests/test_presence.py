@@ -119,7 +119,7 @@ def test_sends_only_possible_remote_hits_to_the_node(nodes: Nodes) -> None:
                 assert reader.lookup(ns, chain(2, 500), mode=kvtier.Mode.SET).tiers == (Tier.NONE,) * 500
 
             # Local hits and the misses beyond every remote run are final.
-            write(reader, ns, hashes)
+            write(reader, ns, hashes, local=True)
             assert peek(reader, ns, hashes + chain(3, 2)).usable_blocks == 100
             assert peek(reader, ns, hashes + chain(3, 2), first_block=100).usable_blocks == 0
 

@@ -240,7 +240,7 @@ func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled in
 	hashes := c.Hashes[next:]
 	reservation, err := e.Client.Reserve(ctx,
 		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, FirstBlock: next, Timeout: ReserveTimeout,
-			Parent: paging.ParentOf(paging.BlockHash{}, c.Hashes, next),
+			Parent: paging.ParentOf(paging.BlockHash{}, c.Hashes, next), Local: c.Durable,
 		})
 	if err != nil {
 		return 0, err

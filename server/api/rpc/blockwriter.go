@@ -68,7 +68,7 @@ func (p *pagesService) newBlockWriter(
 	w := &blockWriter{
 		hier: p.Hierarchy, counters: &p.counters, firstBlock: int(h.GetFirstBlock()),
 		tenant: caller.Tenant, batchMemory: p.batchMemory, handover: h.GetHandover(),
-		local:      h.GetLocal() || h.GetRetention().GetPriority() > 0,
+		local:      h.GetLocal() || h.GetRetention().GetPriority() > 0 || h.GetRetention().GetLowValue(),
 		beganAfter: cmp.Or(h.BeganAfter, new(p.Hierarchy.LatestPurge())),
 	}
 	w.options.Durable = h.GetDurable()

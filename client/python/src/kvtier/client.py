@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import hashlib
 import logging
 import math
@@ -900,6 +901,7 @@ class Client:
         timeout: float | None = None,
         raise_on_failure: bool = False,
         began_after: int | None = None,
+        local: bool = False,
     ) -> list[WriteOutcome]:
         """Reserve, fill and commit blocks, in batches that fit the staging area.
 
@@ -918,6 +920,7 @@ class Client:
                 It first waits for blocks that another writer has reserved, for timeout or call_timeout.
             began_after: `latest_purge` from when the work that produced these blocks began. If ns has
                 been purged since, the blocks are not stored and get PURGED. Defaults to now.
+            local: Store the blocks on this node even if a peer has them. durable and a priority imply it.
 
         Returns:
             One outcome per block. Blocks after a NO_SPACE or OVER_QUOTA are NOT_REACHED.
@@ -930,7 +933,7 @@ class Client:
             OverQuotaError: The tenant's quota is exhausted and raise_on_failure is set.
         """
         return Writer(
-            self.reserve,
+            functools.partial(self.reserve, local=local or (retention is not None and retention.priority != 0)),
             self.timeouts.call,
             ns,
             hashes,

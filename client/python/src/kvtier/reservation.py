@@ -538,7 +538,6 @@ class Writer:
             parts=self._parts,
             timeout=self._reserve_timeout(remaining),
             durable=self._durable,
-            local=self._retention is not None and self._retention.priority > 0,
             call_timeout=remaining,
             began_after=self._began_after,
         ) as reservation:

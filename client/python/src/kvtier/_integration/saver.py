@@ -266,7 +266,7 @@ class Saver:
             timeout=_RESERVE_TIMEOUT,
             began_after=save.began_after,
             handover=job.handover,
-            local=job.local or (job.retention is not None and job.retention.priority > 0),
+            local=job.local or (job.retention is not None and job.retention.priority != 0),
             after=after,
         )
         save.began_after = reservation.began_after

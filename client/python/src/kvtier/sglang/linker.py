@@ -238,7 +238,9 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
                 offload.chain, offload.hashes = chain, keys.hash_keys(chain.keys)
                 pages, retention = self._pages(chain, offload.hashes, transfers), low_value_retention(chain.fields)
                 began_after = self._purges.began_after(chain.request)
-                offload.save = self._transfers.save(job_id, pages, began_after, retention, offload.set_findings)
+                offload.save = self._transfers.save(
+                    job_id, pages, began_after, retention, offload.set_findings, local=bool(chain.session)
+                )
         except Exception as e:
             log_failure("save", e)
         self._offloads.append(offload)

@@ -132,15 +132,16 @@ class Transfers:
         began_after: int | None,
         retention: Retention | None,
         report: Callable[[Findings], None],
+        local: bool,
     ) -> Future[bool]:
         """Start a save. All ranks must give it the same ID, which selects the writer of replicated pages.
 
-        If the save starts, report is called on another thread before the result is set.
+        If the save starts, report is called on another thread before the result is set. local is as in SaveJob.
         """
 
         def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
             self._saves[job_id] = result, report
-            job = SaveJob(job_id, pages.first, hashes, ids, retention, began_after, pages.parent)
+            job = SaveJob(job_id, pages.first, hashes, ids, retention, began_after, pages.parent, local=local)
             self._saver.submit([job], pages.ready)
 
         return self._start("save", pages, start)
