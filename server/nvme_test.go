@@ -7,8 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/types/known/durationpb"
-
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
@@ -323,7 +321,7 @@ func TestPrefetchEnds(t *testing.T) {
 	})
 }
 
-// Retain, Pin, Drop and Demote report one outcome per block.
+// Retain, Drop and Demote report one outcome per block.
 func TestRetentionCalls(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, ramAndDiskConfig(t))
@@ -345,25 +343,6 @@ func TestRetentionCalls(t *testing.T) {
 	storedAndAbsent := []paging.BlockHash{hashes[0], absent[0]}
 	got, err := c.Retain(t.Context(), ns, storedAndAbsent, client.Retention{Priority: 80, TTL: time.Minute})
 	checkOutcomes("retain", got, err, client.ItemAccepted, client.ItemMissing)
-
-	// Only the clients of release 0.1 have Pin.
-	pages := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, noToken))
-	for _, step := range []struct {
-		ttl          time.Duration
-		wantPriority int
-	}{{time.Minute, 100}, {0, 0}} {
-		packed := packHashes([]paging.BlockHash{hashes[10], absent[0]})
-		resp := must(pages.Pin(t.Context(),
-			&kvtierv1.PinRequest{NamespaceId: ns[:], BlockHashes: packed, Ttl: durationpb.New(step.ttl)}))
-		want := []byte{byte(client.ItemAccepted), byte(client.ItemMissing)}
-		if !slices.Equal(resp.GetOutcomes(), want) {
-			t.Errorf("pin for %v: %v, want %v", step.ttl, resp.GetOutcomes(), want)
-		}
-		info, _, err := n.Hierarchy().Block(t.Context(), paging.BlockID{Namespace: ns, Hash: hashes[10]}, false)
-		if err != nil || info.Priority != step.wantPriority {
-			t.Errorf("pin for %v: priority %d, %v; want %d", step.ttl, info.Priority, err, step.wantPriority)
-		}
-	}
 
 	// Dropping a leased block is deferred until its lease ends.
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[1:2], FirstBlock: 1})

@@ -272,11 +272,11 @@ def test_grant(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
             with pytest.raises(kvtier.InvalidError, match="lifetime"):
                 client.grant(ns, chain(1, 8), lifetime)
 
-        # A node of release 0.1 does not know the method.
+        # A method that the node does not know fails only that call.
         with grpc.insecure_channel(f"unix://{client.socket}") as channel:
             unknown = channel.unary_unary("/kvtier.v1.PagesService/Unknown", lambda m: m.SerializeToString())
             monkeypatch.setattr(client._reconnector.conn.pages, "Grant", unknown)
-            with pytest.raises(kvtier.IncompatibleError, match=r"release 0\.2"):
+            with pytest.raises(kvtier.IncompatibleError):
                 client.grant(ns, chain(1, 8), 60)
         assert client.attached
 

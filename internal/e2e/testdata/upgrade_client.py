@@ -6,7 +6,6 @@ Each round stores a durable block, appends it to the session, and verifies all e
 client's. It prints "ok" after each round, and repeats one that fails while a node restarts. A wrong page ends it.
 """
 
-import contextlib
 import hashlib
 import itertools
 import sys
@@ -61,17 +60,6 @@ def verify(client: kvtier.Client, ns: kvtier.Namespace, blocks: list[bytes]) -> 
         sys.exit("read a wrong page")
 
 
-def keep(client: kvtier.Client, ns: kvtier.Namespace, block: bytes) -> None:
-    """Make the calls that only one of the releases 0.1 and 0.2 has."""
-    if hasattr(client, "pin"):
-        outcomes = client.pin(ns, [block], 60) + client.pin(ns, [block], 0)
-        if outcomes != [kvtier.ItemOutcome.ACCEPTED] * 2:
-            raise RoundError(f"pin: {outcomes}")
-    else:
-        with contextlib.suppress(kvtier.IncompatibleError):  # the documented error of a node that has no grants
-            client.grant(ns, [block], 0)
-
-
 def main(socket: str, name: str, other_name: str) -> None:
     client = kvtier.Client(socket)
     ns = client.register(LAYOUT)
@@ -86,7 +74,7 @@ def main(socket: str, name: str, other_name: str) -> None:
             try:
                 store(client, ns, chain[-1])
                 verify(client, ns, [*chain, block_hash(other_name, number)])
-                keep(client, ns, chain[-1])
+                client.grant(ns, chain[-1:], 0)
                 session.wait(5)
                 break
             except (kvtier.KvtierError, RoundError) as e:

@@ -308,7 +308,7 @@ func (RetainMode) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
 }
 
-// ItemOutcome is the result of Retain, Demote, Drop or Pin for one block.
+// ItemOutcome is the result of Retain, Demote or Drop for one block.
 type ItemOutcome int32
 
 const (
@@ -4179,116 +4179,6 @@ func (x *GrantResponse) GetStoredBlocks() uint32 {
 	return 0
 }
 
-// PinRequest is the request for Pin.
-type PinRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Namespace id, 32 bytes.
-	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashes, 32 bytes each.
-	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// For how long. 0: unpin. At most 24 h.
-	Ttl           *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PinRequest) Reset() {
-	*x = PinRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PinRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PinRequest) ProtoMessage() {}
-
-func (x *PinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PinRequest.ProtoReflect.Descriptor instead.
-func (*PinRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
-}
-
-func (x *PinRequest) GetNamespaceId() []byte {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return nil
-}
-
-func (x *PinRequest) GetBlockHashes() []byte {
-	if x != nil {
-		return x.BlockHashes
-	}
-	return nil
-}
-
-func (x *PinRequest) GetTtl() *durationpb.Duration {
-	if x != nil {
-		return x.Ttl
-	}
-	return nil
-}
-
-// PinResponse is the response of Pin.
-type PinResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One ItemOutcome byte per block.
-	Outcomes      []byte `protobuf:"bytes,1,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PinResponse) Reset() {
-	*x = PinResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PinResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PinResponse) ProtoMessage() {}
-
-func (x *PinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PinResponse.ProtoReflect.Descriptor instead.
-func (*PinResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
-}
-
-func (x *PinResponse) GetOutcomes() []byte {
-	if x != nil {
-		return x.Outcomes
-	}
-	return nil
-}
-
 // ReadPagesRequest is the request for ReadPages.
 type ReadPagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4313,7 +4203,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4325,7 +4215,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4338,7 +4228,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -4406,7 +4296,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4418,7 +4308,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4431,7 +4321,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -4496,7 +4386,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4508,7 +4398,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4521,7 +4411,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -4580,7 +4470,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4592,7 +4482,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4605,7 +4495,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -4666,7 +4556,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4678,7 +4568,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4691,7 +4581,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4766,7 +4656,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4778,7 +4668,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4791,7 +4681,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4875,7 +4765,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4887,7 +4777,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4900,7 +4790,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -4929,7 +4819,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4941,7 +4831,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4954,7 +4844,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -5007,7 +4897,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5019,7 +4909,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5032,7 +4922,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -5067,7 +4957,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5079,7 +4969,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5092,7 +4982,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -5396,14 +5286,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rGrantResponse\x125\n" +
 	"\blifetime\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\blifetime\x12\x18\n" +
 	"\arefusal\x18\x02 \x01(\tR\arefusal\x12#\n" +
-	"\rstored_blocks\x18\x03 \x01(\rR\fstoredBlocks\"\x7f\n" +
-	"\n" +
-	"PinRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12+\n" +
-	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\")\n" +
-	"\vPinResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\x96\x02\n" +
+	"\rstored_blocks\x18\x03 \x01(\rR\fstoredBlocks\"\x96\x02\n" +
 	"\x10ReadPagesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5507,7 +5390,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x14ITEM_OUTCOME_CLIPPED\x10\x02\x12\x19\n" +
 	"\x15ITEM_OUTCOME_DEFERRED\x10\x03\x12\x19\n" +
 	"\x15ITEM_OUTCOME_REJECTED\x10\x04\x12\x18\n" +
-	"\x14ITEM_OUTCOME_MISSING\x10\x052\xc9\t\n" +
+	"\x14ITEM_OUTCOME_MISSING\x10\x052\x93\t\n" +
 	"\fPagesService\x12A\n" +
 	"\x06Attach\x12\x18.kvtier.v1.AttachRequest\x1a\x19.kvtier.v1.AttachResponse(\x010\x01\x127\n" +
 	"\x04Ping\x12\x16.kvtier.v1.PingRequest\x1a\x17.kvtier.v1.PingResponse\x12^\n" +
@@ -5522,8 +5405,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x06Retain\x12\x18.kvtier.v1.RetainRequest\x1a\x19.kvtier.v1.RetainResponse\x12=\n" +
 	"\x06Demote\x12\x18.kvtier.v1.DemoteRequest\x1a\x19.kvtier.v1.DemoteResponse\x127\n" +
 	"\x04Drop\x12\x16.kvtier.v1.DropRequest\x1a\x17.kvtier.v1.DropResponse\x12:\n" +
-	"\x05Grant\x12\x17.kvtier.v1.GrantRequest\x1a\x18.kvtier.v1.GrantResponse\x124\n" +
-	"\x03Pin\x12\x15.kvtier.v1.PinRequest\x1a\x16.kvtier.v1.PinResponse\x12H\n" +
+	"\x05Grant\x12\x17.kvtier.v1.GrantRequest\x1a\x18.kvtier.v1.GrantResponse\x12H\n" +
 	"\tReadPages\x12\x1b.kvtier.v1.ReadPagesRequest\x1a\x1c.kvtier.v1.ReadPagesResponse0\x01\x12K\n" +
 	"\n" +
 	"WritePages\x12\x1c.kvtier.v1.WritePagesRequest\x1a\x1d.kvtier.v1.WritePagesResponse(\x01\x12U\n" +
@@ -5542,7 +5424,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(CpuCopyCause)(0),                 // 0: kvtier.v1.CpuCopyCause
 	(FetchMode)(0),                    // 1: kvtier.v1.FetchMode
@@ -5599,24 +5481,22 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*DropResponse)(nil),              // 52: kvtier.v1.DropResponse
 	(*GrantRequest)(nil),              // 53: kvtier.v1.GrantRequest
 	(*GrantResponse)(nil),             // 54: kvtier.v1.GrantResponse
-	(*PinRequest)(nil),                // 55: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 56: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 57: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 58: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 59: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 60: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 61: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 62: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 63: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 64: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 65: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 66: kvtier.v1.RegisterRegionResponse
-	(*EngineInstance)(nil),            // 67: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 68: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 69: google.protobuf.Duration
-	(Tier)(0),                         // 70: kvtier.v1.Tier
-	(*Layout)(nil),                    // 71: kvtier.v1.Layout
-	(Reason)(0),                       // 72: kvtier.v1.Reason
+	(*ReadPagesRequest)(nil),          // 55: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 56: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 57: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 58: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 59: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 60: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 61: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 62: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 63: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 64: kvtier.v1.RegisterRegionResponse
+	(*EngineInstance)(nil),            // 65: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 66: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 67: google.protobuf.Duration
+	(Tier)(0),                         // 68: kvtier.v1.Tier
+	(*Layout)(nil),                    // 69: kvtier.v1.Layout
+	(Reason)(0),                       // 70: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	9,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
@@ -5630,99 +5510,96 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	7,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
 	8,  // 9: kvtier.v1.AttachRequest.cpu_copies:type_name -> kvtier.v1.CpuCopies
 	0,  // 10: kvtier.v1.CpuCopies.cause:type_name -> kvtier.v1.CpuCopyCause
-	67, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	65, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
 	12, // 12: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
 	27, // 13: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
 	32, // 14: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
 	34, // 15: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	68, // 16: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	66, // 16: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
 	15, // 17: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
 	43, // 18: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
 	17, // 19: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
 	40, // 20: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
 	13, // 21: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
 	14, // 22: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	69, // 23: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	70, // 24: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	69, // 25: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	71, // 26: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	67, // 23: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	68, // 24: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	67, // 25: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	69, // 26: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
 	1,  // 27: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
 	25, // 28: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
 	22, // 29: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
 	1,  // 30: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	70, // 31: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	69, // 32: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	69, // 33: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	68, // 31: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	67, // 32: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	67, // 33: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
 	28, // 34: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	69, // 35: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	72, // 36: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	69, // 37: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	69, // 38: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	69, // 39: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	69, // 40: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	67, // 35: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	70, // 36: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	67, // 37: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	67, // 38: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	67, // 39: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	67, // 40: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
 	46, // 41: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
 	10, // 42: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
 	35, // 43: kvtier.v1.CommitRequest.next:type_name -> kvtier.v1.ReserveRequest
 	36, // 44: kvtier.v1.CommitResponse.next:type_name -> kvtier.v1.ReserveResponse
-	70, // 45: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	69, // 46: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	72, // 47: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	69, // 48: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	68, // 45: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	67, // 46: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	70, // 47: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	67, // 48: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
 	46, // 49: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
 	3,  // 50: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
-	70, // 51: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	69, // 52: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
-	69, // 53: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
-	69, // 54: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	1,  // 55: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	59, // 56: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	60, // 57: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	28, // 58: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	62, // 59: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	60, // 60: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	46, // 61: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	65, // 62: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	5,  // 63: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	18, // 64: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	20, // 65: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	22, // 66: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	29, // 67: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	35, // 68: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	37, // 69: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	39, // 70: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	41, // 71: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	44, // 72: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	47, // 73: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	49, // 74: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	51, // 75: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	53, // 76: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
-	55, // 77: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	57, // 78: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	61, // 79: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	64, // 80: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	11, // 81: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	19, // 82: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	21, // 83: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	23, // 84: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	30, // 85: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	36, // 86: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	38, // 87: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	40, // 88: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	42, // 89: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	45, // 90: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	48, // 91: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	50, // 92: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	52, // 93: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	54, // 94: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
-	56, // 95: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	58, // 96: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	63, // 97: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	66, // 98: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	81, // [81:99] is the sub-list for method output_type
-	63, // [63:81] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	68, // 51: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	67, // 52: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
+	67, // 53: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
+	1,  // 54: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	57, // 55: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	58, // 56: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	28, // 57: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	60, // 58: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	58, // 59: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	46, // 60: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	63, // 61: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	5,  // 62: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	18, // 63: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	20, // 64: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	22, // 65: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	29, // 66: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	35, // 67: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	37, // 68: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	39, // 69: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	41, // 70: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	44, // 71: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	47, // 72: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	49, // 73: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	51, // 74: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	53, // 75: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
+	55, // 76: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	59, // 77: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	62, // 78: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	11, // 79: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	19, // 80: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	21, // 81: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	23, // 82: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	30, // 83: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	36, // 84: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	38, // 85: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	40, // 86: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	42, // 87: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	45, // 88: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	48, // 89: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	50, // 90: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	52, // 91: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	54, // 92: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
+	56, // 93: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	61, // 94: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	64, // 95: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	79, // [79:96] is the sub-list for method output_type
+	62, // [62:79] is the sub-list for method input_type
+	62, // [62:62] is the sub-list for extension type_name
+	62, // [62:62] is the sub-list for extension extendee
+	0,  // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5756,22 +5633,22 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Purged)(nil),
 	}
 	file_kvtier_v1_pages_proto_msgTypes[30].OneofWrappers = []any{}
-	file_kvtier_v1_pages_proto_msgTypes[53].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[51].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[56].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[54].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[57].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[55].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   62,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -46,7 +46,6 @@ const (
 	PagesService_Demote_FullMethodName            = "/kvtier.v1.PagesService/Demote"
 	PagesService_Drop_FullMethodName              = "/kvtier.v1.PagesService/Drop"
 	PagesService_Grant_FullMethodName             = "/kvtier.v1.PagesService/Grant"
-	PagesService_Pin_FullMethodName               = "/kvtier.v1.PagesService/Pin"
 	PagesService_ReadPages_FullMethodName         = "/kvtier.v1.PagesService/ReadPages"
 	PagesService_WritePages_FullMethodName        = "/kvtier.v1.PagesService/WritePages"
 	PagesService_RegisterRegion_FullMethodName    = "/kvtier.v1.PagesService/RegisterRegion"
@@ -89,10 +88,8 @@ type PagesServiceClient interface {
 	// Drop removes blocks from every tier of this node.
 	Drop(ctx context.Context, in *DropRequest, opts ...grpc.CallOption) (*DropResponse, error)
 	// Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
-	// be stored yet. The call does no I/O. Until the cluster is at version 0.2, it fails as incompatible.
+	// be stored yet. The call does no I/O.
 	Grant(ctx context.Context, in *GrantRequest, opts ...grpc.CallOption) (*GrantResponse, error)
-	// Pin sets the highest priority, for clients of 0.1. Release 0.3 removes it; use Grant or Retain.
-	Pin(ctx context.Context, in *PinRequest, opts ...grpc.CallOption) (*PinResponse, error)
 	// ReadPages streams the bytes of pages to a client that is not co-located.
 	ReadPages(ctx context.Context, in *ReadPagesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadPagesResponse], error)
 	// WritePages stores pages streamed by a client that is not co-located. The first message is the
@@ -254,16 +251,6 @@ func (c *pagesServiceClient) Grant(ctx context.Context, in *GrantRequest, opts .
 	return out, nil
 }
 
-func (c *pagesServiceClient) Pin(ctx context.Context, in *PinRequest, opts ...grpc.CallOption) (*PinResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PinResponse)
-	err := c.cc.Invoke(ctx, PagesService_Pin_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *pagesServiceClient) ReadPages(ctx context.Context, in *ReadPagesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadPagesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &PagesService_ServiceDesc.Streams[1], PagesService_ReadPages_FullMethodName, cOpts...)
@@ -343,10 +330,8 @@ type PagesServiceServer interface {
 	// Drop removes blocks from every tier of this node.
 	Drop(context.Context, *DropRequest) (*DropResponse, error)
 	// Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
-	// be stored yet. The call does no I/O. Until the cluster is at version 0.2, it fails as incompatible.
+	// be stored yet. The call does no I/O.
 	Grant(context.Context, *GrantRequest) (*GrantResponse, error)
-	// Pin sets the highest priority, for clients of 0.1. Release 0.3 removes it; use Grant or Retain.
-	Pin(context.Context, *PinRequest) (*PinResponse, error)
 	// ReadPages streams the bytes of pages to a client that is not co-located.
 	ReadPages(*ReadPagesRequest, grpc.ServerStreamingServer[ReadPagesResponse]) error
 	// WritePages stores pages streamed by a client that is not co-located. The first message is the
@@ -406,9 +391,6 @@ func (UnimplementedPagesServiceServer) Drop(context.Context, *DropRequest) (*Dro
 }
 func (UnimplementedPagesServiceServer) Grant(context.Context, *GrantRequest) (*GrantResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Grant not implemented")
-}
-func (UnimplementedPagesServiceServer) Pin(context.Context, *PinRequest) (*PinResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Pin not implemented")
 }
 func (UnimplementedPagesServiceServer) ReadPages(*ReadPagesRequest, grpc.ServerStreamingServer[ReadPagesResponse]) error {
 	return status.Error(codes.Unimplemented, "method ReadPages not implemented")
@@ -681,24 +663,6 @@ func _PagesService_Grant_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
-func _PagesService_Pin_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PinRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PagesServiceServer).Pin(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PagesService_Pin_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PagesServiceServer).Pin(ctx, req.(*PinRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _PagesService_ReadPages_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ReadPagesRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -793,10 +757,6 @@ var PagesService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Grant",
 			Handler:    _PagesService_Grant_Handler,
-		},
-		{
-			MethodName: "Pin",
-			Handler:    _PagesService_Pin_Handler,
 		},
 		{
 			MethodName: "RegisterRegion",

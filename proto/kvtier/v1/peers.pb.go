@@ -1179,8 +1179,6 @@ type BlockSettings struct {
 	TtlSeconds uint32 `protobuf:"varint,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
 	// A hit restarts the TTL.
 	RefreshOnHit bool `protobuf:"varint,4,opt,name=refresh_on_hit,json=refreshOnHit,proto3" json:"refresh_on_hit,omitempty"`
-	// Ignored. Only release 0.1 sent it.
-	PinSeconds uint32 `protobuf:"varint,5,opt,name=pin_seconds,json=pinSeconds,proto3" json:"pin_seconds,omitempty"`
 	// The part of ttl_seconds that has passed since the last refresh.
 	ElapsedSeconds uint32 `protobuf:"varint,6,opt,name=elapsed_seconds,json=elapsedSeconds,proto3" json:"elapsed_seconds,omitempty"`
 	// The block is one of the two copies of a mirrored session's block.
@@ -1249,13 +1247,6 @@ func (x *BlockSettings) GetRefreshOnHit() bool {
 		return x.RefreshOnHit
 	}
 	return false
-}
-
-func (x *BlockSettings) GetPinSeconds() uint32 {
-	if x != nil {
-		return x.PinSeconds
-	}
-	return 0
 }
 
 func (x *BlockSettings) GetElapsedSeconds() uint32 {
@@ -3623,20 +3614,18 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x04kept\x18\x01 \x03(\bR\x04kept\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\areasons\x18\x03 \x01(\fR\areasons\x12$\n" +
-	"\x0evictim_idle_ms\x18\x04 \x01(\x04R\fvictimIdleMs\"\xd4\x02\n" +
+	"\x0evictim_idle_ms\x18\x04 \x01(\x04R\fvictimIdleMs\"\xb9\x02\n" +
 	"\rBlockSettings\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1a\n" +
 	"\bpriority\x18\x02 \x01(\rR\bpriority\x12\x1f\n" +
 	"\vttl_seconds\x18\x03 \x01(\rR\n" +
 	"ttlSeconds\x12$\n" +
-	"\x0erefresh_on_hit\x18\x04 \x01(\bR\frefreshOnHit\x12\x1f\n" +
-	"\vpin_seconds\x18\x05 \x01(\rR\n" +
-	"pinSeconds\x12'\n" +
+	"\x0erefresh_on_hit\x18\x04 \x01(\bR\frefreshOnHit\x12'\n" +
 	"\x0felapsed_seconds\x18\x06 \x01(\rR\x0eelapsedSeconds\x12\x1a\n" +
 	"\bmirrored\x18\a \x01(\bR\bmirrored\x12#\n" +
 	"\rgrant_seconds\x18\b \x01(\rR\fgrantSeconds\x126\n" +
-	"\x17grant_remaining_seconds\x18\t \x01(\rR\x15grantRemainingSeconds\"p\n" +
+	"\x17grant_remaining_seconds\x18\t \x01(\rR\x15grantRemainingSecondsJ\x04\b\x05\x10\x06\"p\n" +
 	"\x19MergeBlockSettingsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x120\n" +
 	"\x06blocks\x18\x02 \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06blocks\"6\n" +

@@ -3,7 +3,6 @@ package rpc
 import (
 	"cmp"
 	"context"
-	"math"
 	"sync"
 	"time"
 
@@ -434,28 +433,7 @@ func (p *pagesService) Grant(ctx context.Context, m *kvtierv1.GrantRequest) (*kv
 	}, err
 }
 
-const maxPinTTL = 24 * time.Hour
-
-// Pin serves the clients of release 0.1, by setting or ending the highest priority. Remove it in 0.3.
-func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtierv1.PinResponse, error) {
-	ttl, err := decodeDuration("ttl", m.GetTtl(), 0, math.MaxInt64)
-	if err != nil {
-		return nil, err
-	}
-	c, err := p.resolveRetentionTarget(ctx, m)
-	if err != nil {
-		return nil, err
-	}
-
-	retention, mode := paging.Retention{Priority: tier.MaxPriority, TTL: min(ttl, maxPinTTL)}, tier.RetainRaise
-	if ttl == 0 {
-		mode = tier.RetainRelease
-	}
-	outcomes, err := p.Hierarchy.Retain(c.namespace, c.hashes, retention, mode)
-	return &kvtierv1.PinResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
-}
-
-// resolveRetentionTarget returns the blocks that a Retain, Demote, Drop, Grant or Pin request refers to.
+// resolveRetentionTarget returns the blocks that a Retain, Demote, Drop or Grant request refers to.
 func (p *pagesService) resolveRetentionTarget(ctx context.Context, m chainRequest) (chain, error) {
 	caller := auth.CallerFrom(ctx)
 	if err := p.Attachments.CheckServing(); err != nil {

@@ -36,7 +36,6 @@ from kvtier.errors import (
     InvalidError,
     KvtierError,
     UnavailableError,
-    VersionError,
     copy_error,
 )
 from kvtier.lease import Lease, LeaseState
@@ -1100,10 +1099,7 @@ class Client:
             self._grant(conn, pb.GrantRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), renew=True))
 
     def _grant(self, conn: Connection, request: pb.GrantRequest) -> Grant:
-        try:
-            response: pb.GrantResponse = conn.unary(conn.pages.Grant, request, "grant", self.timeouts.call)
-        except VersionError as e:
-            raise VersionError("grant: lifetimes need a node of release 0.2 or later") from e
+        response: pb.GrantResponse = conn.unary(conn.pages.Grant, request, "grant", self.timeouts.call)
         return Grant(from_duration(response.lifetime), response.refusal, response.stored_blocks)
 
     def _call_per_block(

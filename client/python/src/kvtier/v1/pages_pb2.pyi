@@ -673,22 +673,6 @@ class GrantResponse(_message.Message):
     stored_blocks: int
     def __init__(self, lifetime: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., refusal: _Optional[str] = ..., stored_blocks: _Optional[int] = ...) -> None: ...
 
-class PinRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "ttl")
-    NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
-    TTL_FIELD_NUMBER: _ClassVar[int]
-    namespace_id: bytes
-    block_hashes: bytes
-    ttl: _duration_pb2.Duration
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
-
-class PinResponse(_message.Message):
-    __slots__ = ("outcomes",)
-    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
-    outcomes: bytes
-    def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
-
 class ReadPagesRequest(_message.Message):
     __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "prefill_tokens_per_second", "uncounted")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]

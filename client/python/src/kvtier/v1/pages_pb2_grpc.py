@@ -105,11 +105,6 @@ class PagesServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.GrantRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.GrantResponse.FromString,
                 _registered_method=True)
-        self.Pin = channel.unary_unary(
-                '/kvtier.v1.PagesService/Pin',
-                request_serializer=kvtier_dot_v1_dot_pages__pb2.PinRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_pages__pb2.PinResponse.FromString,
-                _registered_method=True)
         self.ReadPages = channel.unary_stream(
                 '/kvtier.v1.PagesService/ReadPages',
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.ReadPagesRequest.SerializeToString,
@@ -228,14 +223,7 @@ class PagesServiceServicer(object):
 
     def Grant(self, request, context):
         """Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
-        be stored yet. The call does no I/O. Until the cluster is at version 0.2, it fails as incompatible.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Pin(self, request, context):
-        """Pin sets the highest priority, for clients of 0.1. Release 0.3 removes it; use Grant or Retain.
+        be stored yet. The call does no I/O.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -336,11 +324,6 @@ def add_PagesServiceServicer_to_server(servicer, server):
                     servicer.Grant,
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.GrantRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.GrantResponse.SerializeToString,
-            ),
-            'Pin': grpc.unary_unary_rpc_method_handler(
-                    servicer.Pin,
-                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.PinRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_pages__pb2.PinResponse.SerializeToString,
             ),
             'ReadPages': grpc.unary_stream_rpc_method_handler(
                     servicer.ReadPages,
@@ -737,33 +720,6 @@ class PagesService(object):
             '/kvtier.v1.PagesService/Grant',
             kvtier_dot_v1_dot_pages__pb2.GrantRequest.SerializeToString,
             kvtier_dot_v1_dot_pages__pb2.GrantResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Pin(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.PagesService/Pin',
-            kvtier_dot_v1_dot_pages__pb2.PinRequest.SerializeToString,
-            kvtier_dot_v1_dot_pages__pb2.PinResponse.FromString,
             options,
             channel_credentials,
             insecure,
