@@ -235,7 +235,7 @@ func (f *formation) initCluster(
 	}
 
 	// The election identifies a founder by its address, so two that share one could both win.
-	if f.checks.Problems()[f.port.ID()] != "" && !req.GetForce() {
+	if f.checks.Problems()[f.port.ID()] != nil && !req.GetForce() {
 		return nil, fmt.Errorf("no cluster was created: %w", paging.ErrUnavailable)
 	}
 

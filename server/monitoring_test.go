@@ -65,6 +65,9 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 		if !slices.EqualFunc(status.Warnings, want, strings.Contains) || status.State != "ready" {
 			t.Errorf("state %s with warnings %q, want ready with %q", status.State, status.Warnings, want)
 		}
+		if len(status.Diagnoses) != len(want) {
+			t.Errorf("diagnoses %v, want one for each of %q", status.Diagnoses, want)
+		}
 	}
 	expectWarnings("stored nothing", "PYTHONHASHSEED")
 

@@ -16,7 +16,6 @@ import (
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/cluster/dialback"
 )
 
 // newClusterInit returns "cluster init", which retries until the cluster exists or the timeout
@@ -96,19 +95,21 @@ func checkMembers(ctx context.Context, a *admin.Client, want int) ([]string, err
 	if err != nil {
 		return nil, err
 	}
+	return judgeMembers(nodes, checked, want)
+}
 
+// judgeMembers returns the result of checkMembers, given the node's responses.
+func judgeMembers(nodes []*kvtierv1.NodeStatus, checked *kvtierv1.InitClusterResponse, want int) ([]string, error) {
 	// Only the nodes at its join addresses have checked a node that joined later.
-	problems := checked.GetAddressProblems()
+	wrong := checked.GetWrongAddresses()
 	for _, n := range nodes {
-		problems = append(problems, n.GetBrokenLinks()...)
+		wrong = append(wrong, n.GetWrongAddresses()...)
 	}
 	byName := map[string]string{}
-	for _, line := range problems {
-		if name, ok := dialback.Owner(line); ok {
-			byName[name] = line
-		}
+	for _, d := range wrong {
+		byName[d.GetNodeName()] = d.GetText()
 	}
-	problems = slices.Sorted(maps.Values(byName))
+	problems := slices.Sorted(maps.Values(byName))
 
 	reachable := 0
 	for _, n := range nodes {
@@ -116,6 +117,12 @@ func checkMembers(ctx context.Context, a *admin.Client, want int) ([]string, err
 		if isMember && n.GetTraffic() != nil && byName[n.GetName()] == "" {
 			reachable++
 		}
+	}
+
+	// A node of release 0.2 does not say whose addresses are wrong, so assume that each is a listed node's.
+	if len(wrong) == 0 {
+		problems = checked.GetAddressProblems()
+		reachable = min(reachable, max(0, len(nodes)-len(problems)))
 	}
 	if reachable >= want {
 		return problems, nil

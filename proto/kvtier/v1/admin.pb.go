@@ -26,6 +26,103 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Cause is the kind of a Diagnosis.
+type Cause int32
+
+const (
+	// Not set.
+	Cause_CAUSE_UNSPECIFIED Cause = 0
+	// A tenant's engines are attached, but have never read or written.
+	Cause_CAUSE_UNUSED Cause = 1
+	// Engines of one model use different namespaces.
+	Cause_CAUSE_LAYOUT_MISMATCH Cause = 2
+	// The tenant's quota refuses most writes.
+	Cause_CAUSE_OVER_QUOTA Cause = 3
+	// Writes or loads find no room in memory.
+	Cause_CAUSE_NO_SPACE Cause = 4
+	// Stored blocks are not loaded in time.
+	Cause_CAUSE_FETCH_TIMEOUT Cause = 5
+	// Stored blocks would load too slowly.
+	Cause_CAUSE_TOO_SLOW Cause = 6
+	// Some ranks do not store their pages.
+	Cause_CAUSE_MISSING_PARTS Cause = 7
+	// The same KV data is stored under different block hashes.
+	Cause_CAUSE_UNSTABLE_HASHES Cause = 8
+	// Engines look blocks up, but store none.
+	Cause_CAUSE_NEVER_STORES Cause = 9
+	// Engines store blocks, but look none up.
+	Cause_CAUSE_NEVER_READS Cause = 10
+	// Almost nothing hits, and no other cause applies.
+	Cause_CAUSE_NO_REUSE Cause = 11
+	// A node's advertised peer address does not lead to it.
+	Cause_CAUSE_PEER_ADDRESS Cause = 12
+	// A node's advertised gossip address does not lead to it.
+	Cause_CAUSE_GOSSIP_ADDRESS Cause = 13
+)
+
+// Enum value maps for Cause.
+var (
+	Cause_name = map[int32]string{
+		0:  "CAUSE_UNSPECIFIED",
+		1:  "CAUSE_UNUSED",
+		2:  "CAUSE_LAYOUT_MISMATCH",
+		3:  "CAUSE_OVER_QUOTA",
+		4:  "CAUSE_NO_SPACE",
+		5:  "CAUSE_FETCH_TIMEOUT",
+		6:  "CAUSE_TOO_SLOW",
+		7:  "CAUSE_MISSING_PARTS",
+		8:  "CAUSE_UNSTABLE_HASHES",
+		9:  "CAUSE_NEVER_STORES",
+		10: "CAUSE_NEVER_READS",
+		11: "CAUSE_NO_REUSE",
+		12: "CAUSE_PEER_ADDRESS",
+		13: "CAUSE_GOSSIP_ADDRESS",
+	}
+	Cause_value = map[string]int32{
+		"CAUSE_UNSPECIFIED":     0,
+		"CAUSE_UNUSED":          1,
+		"CAUSE_LAYOUT_MISMATCH": 2,
+		"CAUSE_OVER_QUOTA":      3,
+		"CAUSE_NO_SPACE":        4,
+		"CAUSE_FETCH_TIMEOUT":   5,
+		"CAUSE_TOO_SLOW":        6,
+		"CAUSE_MISSING_PARTS":   7,
+		"CAUSE_UNSTABLE_HASHES": 8,
+		"CAUSE_NEVER_STORES":    9,
+		"CAUSE_NEVER_READS":     10,
+		"CAUSE_NO_REUSE":        11,
+		"CAUSE_PEER_ADDRESS":    12,
+		"CAUSE_GOSSIP_ADDRESS":  13,
+	}
+)
+
+func (x Cause) Enum() *Cause {
+	p := new(Cause)
+	*p = x
+	return p
+}
+
+func (x Cause) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Cause) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_admin_proto_enumTypes[0].Descriptor()
+}
+
+func (Cause) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_admin_proto_enumTypes[0]
+}
+
+func (x Cause) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Cause.Descriptor instead.
+func (Cause) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{0}
+}
+
 // ObjectStoreAccess says whether a node can use the object store. It ignores brief changes.
 type ObjectStoreAccess int32
 
@@ -63,11 +160,11 @@ func (x ObjectStoreAccess) String() string {
 }
 
 func (ObjectStoreAccess) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_admin_proto_enumTypes[0].Descriptor()
+	return file_kvtier_v1_admin_proto_enumTypes[1].Descriptor()
 }
 
 func (ObjectStoreAccess) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_admin_proto_enumTypes[0]
+	return &file_kvtier_v1_admin_proto_enumTypes[1]
 }
 
 func (x ObjectStoreAccess) Number() protoreflect.EnumNumber {
@@ -76,7 +173,7 @@ func (x ObjectStoreAccess) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ObjectStoreAccess.Descriptor instead.
 func (ObjectStoreAccess) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{0}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{1}
 }
 
 // Verdict classifies a hit or miss.
@@ -168,11 +265,11 @@ func (x Verdict) String() string {
 }
 
 func (Verdict) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_admin_proto_enumTypes[1].Descriptor()
+	return file_kvtier_v1_admin_proto_enumTypes[2].Descriptor()
 }
 
 func (Verdict) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_admin_proto_enumTypes[1]
+	return &file_kvtier_v1_admin_proto_enumTypes[2]
 }
 
 func (x Verdict) Number() protoreflect.EnumNumber {
@@ -181,7 +278,7 @@ func (x Verdict) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Verdict.Descriptor instead.
 func (Verdict) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{1}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{2}
 }
 
 // GetStatusRequest is the request for GetStatus.
@@ -267,7 +364,9 @@ type GetStatusResponse struct {
 	// Absent without an object store.
 	ObjectStore *ObjectStoreStatus `protobuf:"bytes,17,opt,name=object_store,json=objectStore,proto3" json:"object_store,omitempty"`
 	// The traffic of all models.
-	Usage         *CacheUsage `protobuf:"bytes,31,opt,name=usage,proto3" json:"usage,omitempty"`
+	Usage *CacheUsage `protobuf:"bytes,31,opt,name=usage,proto3" json:"usage,omitempty"`
+	// Why models get little from the cache. Their texts are also among the warnings.
+	Diagnoses     []*Diagnosis `protobuf:"bytes,32,rep,name=diagnoses,proto3" json:"diagnoses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -456,6 +555,77 @@ func (x *GetStatusResponse) GetUsage() *CacheUsage {
 	return nil
 }
 
+func (x *GetStatusResponse) GetDiagnoses() []*Diagnosis {
+	if x != nil {
+		return x.Diagnoses
+	}
+	return nil
+}
+
+// Diagnosis is a misconfiguration that a node has found. Nodes of release 0.2 send none.
+type Diagnosis struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What is wrong.
+	Cause Cause `protobuf:"varint,1,opt,name=cause,proto3,enum=kvtier.v1.Cause" json:"cause,omitempty"`
+	// The evidence and the remedy, for people. Its wording may change.
+	Text string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
+	// For a wrong address, the name of the node that advertises it.
+	NodeName      string `protobuf:"bytes,3,opt,name=node_name,json=nodeName,proto3" json:"node_name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Diagnosis) Reset() {
+	*x = Diagnosis{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Diagnosis) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Diagnosis) ProtoMessage() {}
+
+func (x *Diagnosis) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Diagnosis.ProtoReflect.Descriptor instead.
+func (*Diagnosis) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Diagnosis) GetCause() Cause {
+	if x != nil {
+		return x.Cause
+	}
+	return Cause_CAUSE_UNSPECIFIED
+}
+
+func (x *Diagnosis) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *Diagnosis) GetNodeName() string {
+	if x != nil {
+		return x.NodeName
+	}
+	return ""
+}
+
 // ObjectStoreStatus is one node's view of the object store. The counters start with the node.
 type ObjectStoreStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -495,7 +665,7 @@ type ObjectStoreStatus struct {
 
 func (x *ObjectStoreStatus) Reset() {
 	*x = ObjectStoreStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[2]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -507,7 +677,7 @@ func (x *ObjectStoreStatus) String() string {
 func (*ObjectStoreStatus) ProtoMessage() {}
 
 func (x *ObjectStoreStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[2]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -520,7 +690,7 @@ func (x *ObjectStoreStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectStoreStatus.ProtoReflect.Descriptor instead.
 func (*ObjectStoreStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ObjectStoreStatus) GetUrl() string {
@@ -675,7 +845,7 @@ type ClusterStatus struct {
 
 func (x *ClusterStatus) Reset() {
 	*x = ClusterStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[3]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -687,7 +857,7 @@ func (x *ClusterStatus) String() string {
 func (*ClusterStatus) ProtoMessage() {}
 
 func (x *ClusterStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[3]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -700,7 +870,7 @@ func (x *ClusterStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterStatus.ProtoReflect.Descriptor instead.
 func (*ClusterStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ClusterStatus) GetCluster() string {
@@ -851,7 +1021,7 @@ type ConfigValue struct {
 
 func (x *ConfigValue) Reset() {
 	*x = ConfigValue{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[4]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -863,7 +1033,7 @@ func (x *ConfigValue) String() string {
 func (*ConfigValue) ProtoMessage() {}
 
 func (x *ConfigValue) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[4]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -876,7 +1046,7 @@ func (x *ConfigValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigValue.ProtoReflect.Descriptor instead.
 func (*ConfigValue) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ConfigValue) GetName() string {
@@ -909,7 +1079,7 @@ type ListTiersRequest struct {
 
 func (x *ListTiersRequest) Reset() {
 	*x = ListTiersRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[5]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -921,7 +1091,7 @@ func (x *ListTiersRequest) String() string {
 func (*ListTiersRequest) ProtoMessage() {}
 
 func (x *ListTiersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[5]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -934,7 +1104,7 @@ func (x *ListTiersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTiersRequest.ProtoReflect.Descriptor instead.
 func (*ListTiersRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 // ListTiersResponse is the response of ListTiers.
@@ -948,7 +1118,7 @@ type ListTiersResponse struct {
 
 func (x *ListTiersResponse) Reset() {
 	*x = ListTiersResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[6]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -960,7 +1130,7 @@ func (x *ListTiersResponse) String() string {
 func (*ListTiersResponse) ProtoMessage() {}
 
 func (x *ListTiersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[6]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -973,7 +1143,7 @@ func (x *ListTiersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTiersResponse.ProtoReflect.Descriptor instead.
 func (*ListTiersResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListTiersResponse) GetTiers() []*TierStatus {
@@ -1039,7 +1209,7 @@ type TierStatus struct {
 
 func (x *TierStatus) Reset() {
 	*x = TierStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1051,7 +1221,7 @@ func (x *TierStatus) String() string {
 func (*TierStatus) ProtoMessage() {}
 
 func (x *TierStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1064,7 +1234,7 @@ func (x *TierStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStatus.ProtoReflect.Descriptor instead.
 func (*TierStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TierStatus) GetTier() Tier {
@@ -1247,7 +1417,7 @@ type PoolStatus struct {
 
 func (x *PoolStatus) Reset() {
 	*x = PoolStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1259,7 +1429,7 @@ func (x *PoolStatus) String() string {
 func (*PoolStatus) ProtoMessage() {}
 
 func (x *PoolStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1272,7 +1442,7 @@ func (x *PoolStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoolStatus.ProtoReflect.Descriptor instead.
 func (*PoolStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PoolStatus) GetSpillBandwidth() uint64 {
@@ -1349,7 +1519,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1361,7 +1531,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1374,7 +1544,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DiskStatus) GetPath() string {
@@ -1503,7 +1673,7 @@ type ListBlocksRequest struct {
 
 func (x *ListBlocksRequest) Reset() {
 	*x = ListBlocksRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1515,7 +1685,7 @@ func (x *ListBlocksRequest) String() string {
 func (*ListBlocksRequest) ProtoMessage() {}
 
 func (x *ListBlocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1528,7 +1698,7 @@ func (x *ListBlocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlocksRequest.ProtoReflect.Descriptor instead.
 func (*ListBlocksRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListBlocksRequest) GetNamespaceId() []byte {
@@ -1586,7 +1756,7 @@ type ListBlocksResponse struct {
 
 func (x *ListBlocksResponse) Reset() {
 	*x = ListBlocksResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1598,7 +1768,7 @@ func (x *ListBlocksResponse) String() string {
 func (*ListBlocksResponse) ProtoMessage() {}
 
 func (x *ListBlocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1611,7 +1781,7 @@ func (x *ListBlocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlocksResponse.ProtoReflect.Descriptor instead.
 func (*ListBlocksResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListBlocksResponse) GetBlocks() []*BlockInfo {
@@ -1642,7 +1812,7 @@ type GetBlockRequest struct {
 
 func (x *GetBlockRequest) Reset() {
 	*x = GetBlockRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1654,7 +1824,7 @@ func (x *GetBlockRequest) String() string {
 func (*GetBlockRequest) ProtoMessage() {}
 
 func (x *GetBlockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1667,7 +1837,7 @@ func (x *GetBlockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBlockRequest.ProtoReflect.Descriptor instead.
 func (*GetBlockRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetBlockRequest) GetBlockHash() string {
@@ -1697,7 +1867,7 @@ type GetBlockResponse struct {
 
 func (x *GetBlockResponse) Reset() {
 	*x = GetBlockResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1709,7 +1879,7 @@ func (x *GetBlockResponse) String() string {
 func (*GetBlockResponse) ProtoMessage() {}
 
 func (x *GetBlockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1722,7 +1892,7 @@ func (x *GetBlockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBlockResponse.ProtoReflect.Descriptor instead.
 func (*GetBlockResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetBlockResponse) GetBlock() *BlockInfo {
@@ -1774,7 +1944,7 @@ type BlockInfo struct {
 
 func (x *BlockInfo) Reset() {
 	*x = BlockInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1786,7 +1956,7 @@ func (x *BlockInfo) String() string {
 func (*BlockInfo) ProtoMessage() {}
 
 func (x *BlockInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1799,7 +1969,7 @@ func (x *BlockInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockInfo.ProtoReflect.Descriptor instead.
 func (*BlockInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BlockInfo) GetNamespaceId() []byte {
@@ -1918,7 +2088,7 @@ type PageInfo struct {
 
 func (x *PageInfo) Reset() {
 	*x = PageInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1930,7 +2100,7 @@ func (x *PageInfo) String() string {
 func (*PageInfo) ProtoMessage() {}
 
 func (x *PageInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1943,7 +2113,7 @@ func (x *PageInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageInfo.ProtoReflect.Descriptor instead.
 func (*PageInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PageInfo) GetPart() uint32 {
@@ -2033,7 +2203,7 @@ type AttachmentInfo struct {
 
 func (x *AttachmentInfo) Reset() {
 	*x = AttachmentInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2045,7 +2215,7 @@ func (x *AttachmentInfo) String() string {
 func (*AttachmentInfo) ProtoMessage() {}
 
 func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2058,7 +2228,7 @@ func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachmentInfo.ProtoReflect.Descriptor instead.
 func (*AttachmentInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AttachmentInfo) GetId() string {
@@ -2151,7 +2321,7 @@ type InitClusterRequest struct {
 
 func (x *InitClusterRequest) Reset() {
 	*x = InitClusterRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2163,7 +2333,7 @@ func (x *InitClusterRequest) String() string {
 func (*InitClusterRequest) ProtoMessage() {}
 
 func (x *InitClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2176,7 +2346,7 @@ func (x *InitClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitClusterRequest.ProtoReflect.Descriptor instead.
 func (*InitClusterRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *InitClusterRequest) GetExpect() uint32 {
@@ -2204,13 +2374,15 @@ type InitClusterResponse struct {
 	Nodes uint32 `protobuf:"varint,3,opt,name=nodes,proto3" json:"nodes,omitempty"`
 	// One line for each node whose advertised address does not lead to it.
 	AddressProblems []string `protobuf:"bytes,4,rep,name=address_problems,json=addressProblems,proto3" json:"address_problems,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The same problems, each with its cause and its node.
+	WrongAddresses []*Diagnosis `protobuf:"bytes,5,rep,name=wrong_addresses,json=wrongAddresses,proto3" json:"wrong_addresses,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *InitClusterResponse) Reset() {
 	*x = InitClusterResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2222,7 +2394,7 @@ func (x *InitClusterResponse) String() string {
 func (*InitClusterResponse) ProtoMessage() {}
 
 func (x *InitClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2235,7 +2407,7 @@ func (x *InitClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitClusterResponse.ProtoReflect.Descriptor instead.
 func (*InitClusterResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *InitClusterResponse) GetCluster() string {
@@ -2266,6 +2438,13 @@ func (x *InitClusterResponse) GetAddressProblems() []string {
 	return nil
 }
 
+func (x *InitClusterResponse) GetWrongAddresses() []*Diagnosis {
+	if x != nil {
+		return x.WrongAddresses
+	}
+	return nil
+}
+
 // FinalizeUpgradeRequest is the request for FinalizeUpgrade.
 type FinalizeUpgradeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2275,7 +2454,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2287,7 +2466,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2300,7 +2479,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 // FinalizeUpgradeResponse is the response of FinalizeUpgrade.
@@ -2316,7 +2495,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2328,7 +2507,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2341,7 +2520,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FinalizeUpgradeResponse) GetVersion() string {
@@ -2369,7 +2548,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2381,7 +2560,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2394,7 +2573,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RemoveNodeRequest) GetNode() string {
@@ -2417,7 +2596,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2429,7 +2608,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2442,7 +2621,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RemoveNodeResponse) GetNode() []byte {
@@ -2468,7 +2647,7 @@ type GetHealthRequest struct {
 
 func (x *GetHealthRequest) Reset() {
 	*x = GetHealthRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2480,7 +2659,7 @@ func (x *GetHealthRequest) String() string {
 func (*GetHealthRequest) ProtoMessage() {}
 
 func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2493,7 +2672,7 @@ func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthRequest.ProtoReflect.Descriptor instead.
 func (*GetHealthRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 // GetHealthResponse is the response of GetHealth.
@@ -2523,7 +2702,7 @@ type GetHealthResponse struct {
 
 func (x *GetHealthResponse) Reset() {
 	*x = GetHealthResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2535,7 +2714,7 @@ func (x *GetHealthResponse) String() string {
 func (*GetHealthResponse) ProtoMessage() {}
 
 func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2548,7 +2727,7 @@ func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthResponse.ProtoReflect.Descriptor instead.
 func (*GetHealthResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetHealthResponse) GetProblems() []string {
@@ -2623,7 +2802,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2635,7 +2814,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2648,7 +2827,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 // ListNodesResponse is the response of ListNodes.
@@ -2662,7 +2841,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2674,7 +2853,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2687,7 +2866,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -2752,14 +2931,16 @@ type NodeStatus struct {
 	// How its clock differs from its peers'. Empty unless it is over a minute from most of them.
 	ClockProblem string `protobuf:"bytes,33,opt,name=clock_problem,json=clockProblem,proto3" json:"clock_problem,omitempty"`
 	// Whether any of its tenants has a maximum age.
-	HasMaxAge     bool `protobuf:"varint,34,opt,name=has_max_age,json=hasMaxAge,proto3" json:"has_max_age,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HasMaxAge bool `protobuf:"varint,34,opt,name=has_max_age,json=hasMaxAge,proto3" json:"has_max_age,omitempty"`
+	// The advertised addresses that, according to its checks, do not lead to their nodes.
+	WrongAddresses []*Diagnosis `protobuf:"bytes,35,rep,name=wrong_addresses,json=wrongAddresses,proto3" json:"wrong_addresses,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2771,7 +2952,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2784,7 +2965,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *NodeStatus) GetNode() []byte {
@@ -2969,6 +3150,13 @@ func (x *NodeStatus) GetHasMaxAge() bool {
 	return false
 }
 
+func (x *NodeStatus) GetWrongAddresses() []*Diagnosis {
+	if x != nil {
+		return x.WrongAddresses
+	}
+	return nil
+}
+
 // NodeTraffic holds a node's current load and its counters since startup.
 type NodeTraffic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2997,7 +3185,7 @@ type NodeTraffic struct {
 
 func (x *NodeTraffic) Reset() {
 	*x = NodeTraffic{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3009,7 +3197,7 @@ func (x *NodeTraffic) String() string {
 func (*NodeTraffic) ProtoMessage() {}
 
 func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3022,7 +3210,7 @@ func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTraffic.ProtoReflect.Descriptor instead.
 func (*NodeTraffic) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *NodeTraffic) GetAttachments() uint32 {
@@ -3101,7 +3289,7 @@ type LatencyBucket struct {
 
 func (x *LatencyBucket) Reset() {
 	*x = LatencyBucket{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3113,7 +3301,7 @@ func (x *LatencyBucket) String() string {
 func (*LatencyBucket) ProtoMessage() {}
 
 func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3126,7 +3314,7 @@ func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyBucket.ProtoReflect.Descriptor instead.
 func (*LatencyBucket) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LatencyBucket) GetMaxSeconds() float64 {
@@ -3158,7 +3346,7 @@ type ModelUsage struct {
 
 func (x *ModelUsage) Reset() {
 	*x = ModelUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3170,7 +3358,7 @@ func (x *ModelUsage) String() string {
 func (*ModelUsage) ProtoMessage() {}
 
 func (x *ModelUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3183,7 +3371,7 @@ func (x *ModelUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelUsage.ProtoReflect.Descriptor instead.
 func (*ModelUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ModelUsage) GetTenant() string {
@@ -3245,7 +3433,7 @@ type CacheUsage struct {
 
 func (x *CacheUsage) Reset() {
 	*x = CacheUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3257,7 +3445,7 @@ func (x *CacheUsage) String() string {
 func (*CacheUsage) ProtoMessage() {}
 
 func (x *CacheUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3270,7 +3458,7 @@ func (x *CacheUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheUsage.ProtoReflect.Descriptor instead.
 func (*CacheUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CacheUsage) GetRequestedTokens() uint64 {
@@ -3388,7 +3576,7 @@ type WaitTimes struct {
 
 func (x *WaitTimes) Reset() {
 	*x = WaitTimes{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3400,7 +3588,7 @@ func (x *WaitTimes) String() string {
 func (*WaitTimes) ProtoMessage() {}
 
 func (x *WaitTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3413,7 +3601,7 @@ func (x *WaitTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitTimes.ProtoReflect.Descriptor instead.
 func (*WaitTimes) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *WaitTimes) GetQueue() *durationpb.Duration {
@@ -3468,7 +3656,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3480,7 +3668,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3493,7 +3681,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ExplainRequest) GetNamespaceId() []byte {
@@ -3557,7 +3745,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3569,7 +3757,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3582,7 +3770,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ExplainResponse) GetNamespaceId() []byte {
@@ -3639,7 +3827,7 @@ type BlockExplanation struct {
 
 func (x *BlockExplanation) Reset() {
 	*x = BlockExplanation{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3651,7 +3839,7 @@ func (x *BlockExplanation) String() string {
 func (*BlockExplanation) ProtoMessage() {}
 
 func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3664,7 +3852,7 @@ func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockExplanation.ProtoReflect.Descriptor instead.
 func (*BlockExplanation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *BlockExplanation) GetBlockHash() []byte {
@@ -3713,7 +3901,7 @@ type ListMissesRequest struct {
 
 func (x *ListMissesRequest) Reset() {
 	*x = ListMissesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3725,7 +3913,7 @@ func (x *ListMissesRequest) String() string {
 func (*ListMissesRequest) ProtoMessage() {}
 
 func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3738,7 +3926,7 @@ func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesRequest.ProtoReflect.Descriptor instead.
 func (*ListMissesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListMissesRequest) GetSelector() *NamespaceSelector {
@@ -3761,7 +3949,7 @@ type ListMissesResponse struct {
 
 func (x *ListMissesResponse) Reset() {
 	*x = ListMissesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3773,7 +3961,7 @@ func (x *ListMissesResponse) String() string {
 func (*ListMissesResponse) ProtoMessage() {}
 
 func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3786,7 +3974,7 @@ func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesResponse.ProtoReflect.Descriptor instead.
 func (*ListMissesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListMissesResponse) GetMisses() []*PromptMiss {
@@ -3830,7 +4018,7 @@ type PromptMiss struct {
 
 func (x *PromptMiss) Reset() {
 	*x = PromptMiss{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3842,7 +4030,7 @@ func (x *PromptMiss) String() string {
 func (*PromptMiss) ProtoMessage() {}
 
 func (x *PromptMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3855,7 +4043,7 @@ func (x *PromptMiss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromptMiss.ProtoReflect.Descriptor instead.
 func (*PromptMiss) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PromptMiss) GetAt() *timestamppb.Timestamp {
@@ -3930,7 +4118,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3942,7 +4130,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3955,7 +4143,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 // SaveSnapshotResponse is one chunk of a snapshot.
@@ -3969,7 +4157,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3981,7 +4169,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3994,7 +4182,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -4015,7 +4203,7 @@ type RestoreSnapshotRequest struct {
 
 func (x *RestoreSnapshotRequest) Reset() {
 	*x = RestoreSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4027,7 +4215,7 @@ func (x *RestoreSnapshotRequest) String() string {
 func (*RestoreSnapshotRequest) ProtoMessage() {}
 
 func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4040,7 +4228,7 @@ func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RestoreSnapshotRequest) GetData() []byte {
@@ -4063,7 +4251,7 @@ type RestoreSnapshotResponse struct {
 
 func (x *RestoreSnapshotResponse) Reset() {
 	*x = RestoreSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4075,7 +4263,7 @@ func (x *RestoreSnapshotResponse) String() string {
 func (*RestoreSnapshotResponse) ProtoMessage() {}
 
 func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4088,7 +4276,7 @@ func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RestoreSnapshotResponse) GetNodes() uint32 {
@@ -4122,7 +4310,7 @@ type PlannedStep struct {
 
 func (x *PlannedStep) Reset() {
 	*x = PlannedStep{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4134,7 +4322,7 @@ func (x *PlannedStep) String() string {
 func (*PlannedStep) ProtoMessage() {}
 
 func (x *PlannedStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4147,7 +4335,7 @@ func (x *PlannedStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedStep.ProtoReflect.Descriptor instead.
 func (*PlannedStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PlannedStep) GetStep() *PlanStep {
@@ -4198,7 +4386,7 @@ type UnplacedData struct {
 
 func (x *UnplacedData) Reset() {
 	*x = UnplacedData{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4210,7 +4398,7 @@ func (x *UnplacedData) String() string {
 func (*UnplacedData) ProtoMessage() {}
 
 func (x *UnplacedData) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4223,7 +4411,7 @@ func (x *UnplacedData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnplacedData.ProtoReflect.Descriptor instead.
 func (*UnplacedData) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *UnplacedData) GetSession() string {
@@ -4280,7 +4468,7 @@ type PlanProposal struct {
 
 func (x *PlanProposal) Reset() {
 	*x = PlanProposal{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4292,7 +4480,7 @@ func (x *PlanProposal) String() string {
 func (*PlanProposal) ProtoMessage() {}
 
 func (x *PlanProposal) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4305,7 +4493,7 @@ func (x *PlanProposal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProposal.ProtoReflect.Descriptor instead.
 func (*PlanProposal) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *PlanProposal) GetSteps() []*PlannedStep {
@@ -4362,7 +4550,7 @@ type PlanProgress struct {
 
 func (x *PlanProgress) Reset() {
 	*x = PlanProgress{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4374,7 +4562,7 @@ func (x *PlanProgress) String() string {
 func (*PlanProgress) ProtoMessage() {}
 
 func (x *PlanProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4387,7 +4575,7 @@ func (x *PlanProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProgress.ProtoReflect.Descriptor instead.
 func (*PlanProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PlanProgress) GetBytes() uint64 {
@@ -4442,7 +4630,7 @@ type PlanStatus struct {
 
 func (x *PlanStatus) Reset() {
 	*x = PlanStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4454,7 +4642,7 @@ func (x *PlanStatus) String() string {
 func (*PlanStatus) ProtoMessage() {}
 
 func (x *PlanStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4467,7 +4655,7 @@ func (x *PlanStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStatus.ProtoReflect.Descriptor instead.
 func (*PlanStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PlanStatus) GetRecord() *PlanRecord {
@@ -4513,7 +4701,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4525,7 +4713,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4538,7 +4726,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *DrainNodeRequest) GetNode() string {
@@ -4578,7 +4766,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4590,7 +4778,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4603,7 +4791,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *DrainNodeResponse) GetMessage() isDrainNodeResponse_Message {
@@ -4660,7 +4848,7 @@ type UndrainNodeRequest struct {
 
 func (x *UndrainNodeRequest) Reset() {
 	*x = UndrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4672,7 +4860,7 @@ func (x *UndrainNodeRequest) String() string {
 func (*UndrainNodeRequest) ProtoMessage() {}
 
 func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4685,7 +4873,7 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *UndrainNodeRequest) GetNode() string {
@@ -4710,7 +4898,7 @@ type UndrainNodeResponse struct {
 
 func (x *UndrainNodeResponse) Reset() {
 	*x = UndrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4722,7 +4910,7 @@ func (x *UndrainNodeResponse) String() string {
 func (*UndrainNodeResponse) ProtoMessage() {}
 
 func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4735,7 +4923,7 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *UndrainNodeResponse) GetNode() []byte {
@@ -4782,7 +4970,7 @@ type PlanRebalanceRequest struct {
 
 func (x *PlanRebalanceRequest) Reset() {
 	*x = PlanRebalanceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4794,7 +4982,7 @@ func (x *PlanRebalanceRequest) String() string {
 func (*PlanRebalanceRequest) ProtoMessage() {}
 
 func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4807,7 +4995,7 @@ func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceRequest.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PlanRebalanceRequest) GetWeightBytes() float64 {
@@ -4870,7 +5058,7 @@ type PlanRebalanceResponse struct {
 
 func (x *PlanRebalanceResponse) Reset() {
 	*x = PlanRebalanceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4882,7 +5070,7 @@ func (x *PlanRebalanceResponse) String() string {
 func (*PlanRebalanceResponse) ProtoMessage() {}
 
 func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4895,7 +5083,7 @@ func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceResponse.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *PlanRebalanceResponse) GetProposal() *PlanProposal {
@@ -4918,7 +5106,7 @@ type ApplyPlanRequest struct {
 
 func (x *ApplyPlanRequest) Reset() {
 	*x = ApplyPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4930,7 +5118,7 @@ func (x *ApplyPlanRequest) String() string {
 func (*ApplyPlanRequest) ProtoMessage() {}
 
 func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4943,7 +5131,7 @@ func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ApplyPlanRequest) GetSteps() []*PlanStep {
@@ -4971,7 +5159,7 @@ type ApplyPlanResponse struct {
 
 func (x *ApplyPlanResponse) Reset() {
 	*x = ApplyPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4983,7 +5171,7 @@ func (x *ApplyPlanResponse) String() string {
 func (*ApplyPlanResponse) ProtoMessage() {}
 
 func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4996,7 +5184,7 @@ func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ApplyPlanResponse) GetPlan() []byte {
@@ -5019,7 +5207,7 @@ type GetPlanRequest struct {
 
 func (x *GetPlanRequest) Reset() {
 	*x = GetPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5031,7 +5219,7 @@ func (x *GetPlanRequest) String() string {
 func (*GetPlanRequest) ProtoMessage() {}
 
 func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5044,7 +5232,7 @@ func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *GetPlanRequest) GetPlan() []byte {
@@ -5072,7 +5260,7 @@ type GetPlanResponse struct {
 
 func (x *GetPlanResponse) Reset() {
 	*x = GetPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5084,7 +5272,7 @@ func (x *GetPlanResponse) String() string {
 func (*GetPlanResponse) ProtoMessage() {}
 
 func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5097,7 +5285,7 @@ func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanResponse.ProtoReflect.Descriptor instead.
 func (*GetPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *GetPlanResponse) GetStatus() *PlanStatus {
@@ -5118,7 +5306,7 @@ type ListPlansRequest struct {
 
 func (x *ListPlansRequest) Reset() {
 	*x = ListPlansRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5130,7 +5318,7 @@ func (x *ListPlansRequest) String() string {
 func (*ListPlansRequest) ProtoMessage() {}
 
 func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5143,7 +5331,7 @@ func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansRequest.ProtoReflect.Descriptor instead.
 func (*ListPlansRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListPlansRequest) GetIncludeEnded() bool {
@@ -5164,7 +5352,7 @@ type ListPlansResponse struct {
 
 func (x *ListPlansResponse) Reset() {
 	*x = ListPlansResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5176,7 +5364,7 @@ func (x *ListPlansResponse) String() string {
 func (*ListPlansResponse) ProtoMessage() {}
 
 func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5189,7 +5377,7 @@ func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansResponse.ProtoReflect.Descriptor instead.
 func (*ListPlansResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListPlansResponse) GetPlans() []*PlanStatus {
@@ -5210,7 +5398,7 @@ type CancelPlanRequest struct {
 
 func (x *CancelPlanRequest) Reset() {
 	*x = CancelPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5222,7 +5410,7 @@ func (x *CancelPlanRequest) String() string {
 func (*CancelPlanRequest) ProtoMessage() {}
 
 func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5235,7 +5423,7 @@ func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanRequest.ProtoReflect.Descriptor instead.
 func (*CancelPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *CancelPlanRequest) GetPlan() []byte {
@@ -5256,7 +5444,7 @@ type CancelPlanResponse struct {
 
 func (x *CancelPlanResponse) Reset() {
 	*x = CancelPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5268,7 +5456,7 @@ func (x *CancelPlanResponse) String() string {
 func (*CancelPlanResponse) ProtoMessage() {}
 
 func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5281,7 +5469,7 @@ func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanResponse.ProtoReflect.Descriptor instead.
 func (*CancelPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *CancelPlanResponse) GetStatus() *PlanStatus {
@@ -5304,7 +5492,7 @@ type ListAuditRequest struct {
 
 func (x *ListAuditRequest) Reset() {
 	*x = ListAuditRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5316,7 +5504,7 @@ func (x *ListAuditRequest) String() string {
 func (*ListAuditRequest) ProtoMessage() {}
 
 func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5329,7 +5517,7 @@ func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditRequest.ProtoReflect.Descriptor instead.
 func (*ListAuditRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ListAuditRequest) GetSince() *timestamppb.Timestamp {
@@ -5357,7 +5545,7 @@ type ListAuditResponse struct {
 
 func (x *ListAuditResponse) Reset() {
 	*x = ListAuditResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5369,7 +5557,7 @@ func (x *ListAuditResponse) String() string {
 func (*ListAuditResponse) ProtoMessage() {}
 
 func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5382,7 +5570,7 @@ func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditResponse.ProtoReflect.Descriptor instead.
 func (*ListAuditResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ListAuditResponse) GetRecords() []*AuditRecord {
@@ -5407,7 +5595,7 @@ type RecordTraceRequest struct {
 
 func (x *RecordTraceRequest) Reset() {
 	*x = RecordTraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5419,7 +5607,7 @@ func (x *RecordTraceRequest) String() string {
 func (*RecordTraceRequest) ProtoMessage() {}
 
 func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5432,7 +5620,7 @@ func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceRequest.ProtoReflect.Descriptor instead.
 func (*RecordTraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RecordTraceRequest) GetSelector() *NamespaceSelector {
@@ -5471,7 +5659,7 @@ type RecordTraceResponse struct {
 
 func (x *RecordTraceResponse) Reset() {
 	*x = RecordTraceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5483,7 +5671,7 @@ func (x *RecordTraceResponse) String() string {
 func (*RecordTraceResponse) ProtoMessage() {}
 
 func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5496,7 +5684,7 @@ func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceResponse.ProtoReflect.Descriptor instead.
 func (*RecordTraceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *RecordTraceResponse) GetRequest() *TraceRequest {
@@ -5537,7 +5725,7 @@ type TraceRequest struct {
 
 func (x *TraceRequest) Reset() {
 	*x = TraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5549,7 +5737,7 @@ func (x *TraceRequest) String() string {
 func (*TraceRequest) ProtoMessage() {}
 
 func (x *TraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5562,7 +5750,7 @@ func (x *TraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRequest.ProtoReflect.Descriptor instead.
 func (*TraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *TraceRequest) GetTimestampMs() uint32 {
@@ -5606,7 +5794,7 @@ type VerifyClaimsRequest struct {
 
 func (x *VerifyClaimsRequest) Reset() {
 	*x = VerifyClaimsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5618,7 +5806,7 @@ func (x *VerifyClaimsRequest) String() string {
 func (*VerifyClaimsRequest) ProtoMessage() {}
 
 func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5631,7 +5819,7 @@ func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *VerifyClaimsRequest) GetNode() []byte {
@@ -5667,7 +5855,7 @@ type VerifyClaimsResponse struct {
 
 func (x *VerifyClaimsResponse) Reset() {
 	*x = VerifyClaimsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5679,7 +5867,7 @@ func (x *VerifyClaimsResponse) String() string {
 func (*VerifyClaimsResponse) ProtoMessage() {}
 
 func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5692,7 +5880,7 @@ func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *VerifyClaimsResponse) GetBlocks() uint64 {
@@ -5748,7 +5936,7 @@ type ScrubPagesRequest struct {
 
 func (x *ScrubPagesRequest) Reset() {
 	*x = ScrubPagesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5760,7 +5948,7 @@ func (x *ScrubPagesRequest) String() string {
 func (*ScrubPagesRequest) ProtoMessage() {}
 
 func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5773,7 +5961,7 @@ func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesRequest.ProtoReflect.Descriptor instead.
 func (*ScrubPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ScrubPagesRequest) GetNode() []byte {
@@ -5825,7 +6013,7 @@ type ScrubPagesResponse struct {
 
 func (x *ScrubPagesResponse) Reset() {
 	*x = ScrubPagesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5837,7 +6025,7 @@ func (x *ScrubPagesResponse) String() string {
 func (*ScrubPagesResponse) ProtoMessage() {}
 
 func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5850,7 +6038,7 @@ func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesResponse.ProtoReflect.Descriptor instead.
 func (*ScrubPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ScrubPagesResponse) GetNextCursor() uint64 {
@@ -5906,7 +6094,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5918,7 +6106,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5931,7 +6119,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ListNamespacesRequest) GetSelector() *NamespaceSelector {
@@ -5963,7 +6151,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5975,7 +6163,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5988,7 +6176,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceStatus {
@@ -6052,7 +6240,7 @@ type StorageUsage struct {
 
 func (x *StorageUsage) Reset() {
 	*x = StorageUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6064,7 +6252,7 @@ func (x *StorageUsage) String() string {
 func (*StorageUsage) ProtoMessage() {}
 
 func (x *StorageUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6077,7 +6265,7 @@ func (x *StorageUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageUsage.ProtoReflect.Descriptor instead.
 func (*StorageUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *StorageUsage) GetBlocks() uint64 {
@@ -6140,7 +6328,7 @@ type NamespaceStatus struct {
 
 func (x *NamespaceStatus) Reset() {
 	*x = NamespaceStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6152,7 +6340,7 @@ func (x *NamespaceStatus) String() string {
 func (*NamespaceStatus) ProtoMessage() {}
 
 func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6165,7 +6353,7 @@ func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceStatus.ProtoReflect.Descriptor instead.
 func (*NamespaceStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *NamespaceStatus) GetNamespaceId() []byte {
@@ -6233,7 +6421,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6245,7 +6433,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6258,7 +6446,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 // ListTenantsResponse is the response of ListTenants.
@@ -6276,7 +6464,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6288,7 +6476,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6301,7 +6489,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*TenantStatus {
@@ -6346,7 +6534,7 @@ type EngineURL struct {
 
 func (x *EngineURL) Reset() {
 	*x = EngineURL{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6358,7 +6546,7 @@ func (x *EngineURL) String() string {
 func (*EngineURL) ProtoMessage() {}
 
 func (x *EngineURL) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6371,7 +6559,7 @@ func (x *EngineURL) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EngineURL.ProtoReflect.Descriptor instead.
 func (*EngineURL) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *EngineURL) GetTenant() string {
@@ -6442,7 +6630,7 @@ type TenantStatus struct {
 
 func (x *TenantStatus) Reset() {
 	*x = TenantStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6454,7 +6642,7 @@ func (x *TenantStatus) String() string {
 func (*TenantStatus) ProtoMessage() {}
 
 func (x *TenantStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6467,7 +6655,7 @@ func (x *TenantStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
 func (*TenantStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *TenantStatus) GetName() string {
@@ -6539,7 +6727,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6551,7 +6739,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6564,7 +6752,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *PurgeRequest) GetSelector() *NamespaceSelector {
@@ -6592,7 +6780,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6604,7 +6792,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6617,7 +6805,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *PurgeResponse) GetGeneration() uint64 {
@@ -6638,7 +6826,7 @@ type GetPurgeStatusRequest struct {
 
 func (x *GetPurgeStatusRequest) Reset() {
 	*x = GetPurgeStatusRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6650,7 +6838,7 @@ func (x *GetPurgeStatusRequest) String() string {
 func (*GetPurgeStatusRequest) ProtoMessage() {}
 
 func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6663,7 +6851,7 @@ func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *GetPurgeStatusRequest) GetGeneration() uint64 {
@@ -6686,7 +6874,7 @@ type GetPurgeStatusResponse struct {
 
 func (x *GetPurgeStatusResponse) Reset() {
 	*x = GetPurgeStatusResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6698,7 +6886,7 @@ func (x *GetPurgeStatusResponse) String() string {
 func (*GetPurgeStatusResponse) ProtoMessage() {}
 
 func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6711,7 +6899,7 @@ func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
@@ -6754,7 +6942,7 @@ type NodePurgeStatus struct {
 
 func (x *NodePurgeStatus) Reset() {
 	*x = NodePurgeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6766,7 +6954,7 @@ func (x *NodePurgeStatus) String() string {
 func (*NodePurgeStatus) ProtoMessage() {}
 
 func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6779,7 +6967,7 @@ func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
 func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *NodePurgeStatus) GetNode() []byte {
@@ -6843,7 +7031,7 @@ var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvtier/v1/admin.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x12\n" +
-	"\x10GetStatusRequest\"\xb8\a\n" +
+	"\x10GetStatusRequest\"\xec\a\n" +
 	"\x11GetStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
@@ -6870,10 +7058,15 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\acluster\x18\x0f \x01(\v2\x18.kvtier.v1.ClusterStatusR\acluster\x123\n" +
 	"\aclients\x18\x10 \x03(\v2\x19.kvtier.v1.AttachmentInfoR\aclients\x12?\n" +
 	"\fobject_store\x18\x11 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\x12+\n" +
-	"\x05usage\x18\x1f \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\x1a;\n" +
+	"\x05usage\x18\x1f \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\x122\n" +
+	"\tdiagnoses\x18  \x03(\v2\x14.kvtier.v1.DiagnosisR\tdiagnoses\x1a;\n" +
 	"\rCountersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xf4\x03\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"d\n" +
+	"\tDiagnosis\x12&\n" +
+	"\x05cause\x18\x01 \x01(\x0e2\x10.kvtier.v1.CauseR\x05cause\x12\x12\n" +
+	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1b\n" +
+	"\tnode_name\x18\x03 \x01(\tR\bnodeName\"\xf4\x03\n" +
 	"\x11ObjectStoreStatus\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x18\n" +
@@ -7037,12 +7230,13 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\forphaned_for\x18\v \x01(\v2\x19.google.protobuf.DurationR\vorphanedFor\"B\n" +
 	"\x12InitClusterRequest\x12\x16\n" +
 	"\x06expect\x18\x01 \x01(\rR\x06expect\x12\x14\n" +
-	"\x05force\x18\x02 \x01(\bR\x05force\"\x8a\x01\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"\xc9\x01\n" +
 	"\x13InitClusterResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12\x14\n" +
 	"\x05nodes\x18\x03 \x01(\rR\x05nodes\x12)\n" +
-	"\x10address_problems\x18\x04 \x03(\tR\x0faddressProblems\"\x18\n" +
+	"\x10address_problems\x18\x04 \x03(\tR\x0faddressProblems\x12=\n" +
+	"\x0fwrong_addresses\x18\x05 \x03(\v2\x14.kvtier.v1.DiagnosisR\x0ewrongAddresses\"\x18\n" +
 	"\x16FinalizeUpgradeRequest\"^\n" +
 	"\x17FinalizeUpgradeResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12)\n" +
@@ -7066,7 +7260,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\bwarnings\x18\t \x03(\tR\bwarnings\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xea\x06\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xa9\a\n" +
 	"\n" +
 	"NodeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
@@ -7098,7 +7292,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\fstale_reason\x18\x14 \x01(\tR\vstaleReason\x12?\n" +
 	"\fobject_store\x18\x15 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\x12#\n" +
 	"\rclock_problem\x18! \x01(\tR\fclockProblem\x12\x1e\n" +
-	"\vhas_max_age\x18\" \x01(\bR\thasMaxAge\"\xef\x02\n" +
+	"\vhas_max_age\x18\" \x01(\bR\thasMaxAge\x12=\n" +
+	"\x0fwrong_addresses\x18# \x03(\v2\x14.kvtier.v1.DiagnosisR\x0ewrongAddresses\"\xef\x02\n" +
 	"\vNodeTraffic\x12 \n" +
 	"\vattachments\x18\x01 \x01(\rR\vattachments\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\x04R\x06leases\x12\x18\n" +
@@ -7383,7 +7578,23 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\roffline_disks\x18\x05 \x03(\tR\fofflineDisks\x12\x14\n" +
 	"\x05error\x18\x06 \x01(\tR\x05error\x12\x14\n" +
 	"\x05state\x18\a \x01(\tR\x05state\x12\x18\n" +
-	"\awarning\x18\b \x01(\tR\awarning*z\n" +
+	"\awarning\x18\b \x01(\tR\awarning*\xcb\x02\n" +
+	"\x05Cause\x12\x15\n" +
+	"\x11CAUSE_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fCAUSE_UNUSED\x10\x01\x12\x19\n" +
+	"\x15CAUSE_LAYOUT_MISMATCH\x10\x02\x12\x14\n" +
+	"\x10CAUSE_OVER_QUOTA\x10\x03\x12\x12\n" +
+	"\x0eCAUSE_NO_SPACE\x10\x04\x12\x17\n" +
+	"\x13CAUSE_FETCH_TIMEOUT\x10\x05\x12\x12\n" +
+	"\x0eCAUSE_TOO_SLOW\x10\x06\x12\x17\n" +
+	"\x13CAUSE_MISSING_PARTS\x10\a\x12\x19\n" +
+	"\x15CAUSE_UNSTABLE_HASHES\x10\b\x12\x16\n" +
+	"\x12CAUSE_NEVER_STORES\x10\t\x12\x15\n" +
+	"\x11CAUSE_NEVER_READS\x10\n" +
+	"\x12\x12\n" +
+	"\x0eCAUSE_NO_REUSE\x10\v\x12\x16\n" +
+	"\x12CAUSE_PEER_ADDRESS\x10\f\x12\x18\n" +
+	"\x14CAUSE_GOSSIP_ADDRESS\x10\r*z\n" +
 	"\x11ObjectStoreAccess\x12#\n" +
 	"\x1fOBJECT_STORE_ACCESS_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bOBJECT_STORE_ACCESS_WORKING\x10\x01\x12\x1f\n" +
@@ -7453,249 +7664,255 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_admin_proto_rawDescData
 }
 
-var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
+var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
 var file_kvtier_v1_admin_proto_goTypes = []any{
-	(ObjectStoreAccess)(0),          // 0: kvtier.v1.ObjectStoreAccess
-	(Verdict)(0),                    // 1: kvtier.v1.Verdict
-	(*GetStatusRequest)(nil),        // 2: kvtier.v1.GetStatusRequest
-	(*GetStatusResponse)(nil),       // 3: kvtier.v1.GetStatusResponse
-	(*ObjectStoreStatus)(nil),       // 4: kvtier.v1.ObjectStoreStatus
-	(*ClusterStatus)(nil),           // 5: kvtier.v1.ClusterStatus
-	(*ConfigValue)(nil),             // 6: kvtier.v1.ConfigValue
-	(*ListTiersRequest)(nil),        // 7: kvtier.v1.ListTiersRequest
-	(*ListTiersResponse)(nil),       // 8: kvtier.v1.ListTiersResponse
-	(*TierStatus)(nil),              // 9: kvtier.v1.TierStatus
-	(*PoolStatus)(nil),              // 10: kvtier.v1.PoolStatus
-	(*DiskStatus)(nil),              // 11: kvtier.v1.DiskStatus
-	(*ListBlocksRequest)(nil),       // 12: kvtier.v1.ListBlocksRequest
-	(*ListBlocksResponse)(nil),      // 13: kvtier.v1.ListBlocksResponse
-	(*GetBlockRequest)(nil),         // 14: kvtier.v1.GetBlockRequest
-	(*GetBlockResponse)(nil),        // 15: kvtier.v1.GetBlockResponse
-	(*BlockInfo)(nil),               // 16: kvtier.v1.BlockInfo
-	(*PageInfo)(nil),                // 17: kvtier.v1.PageInfo
-	(*AttachmentInfo)(nil),          // 18: kvtier.v1.AttachmentInfo
-	(*InitClusterRequest)(nil),      // 19: kvtier.v1.InitClusterRequest
-	(*InitClusterResponse)(nil),     // 20: kvtier.v1.InitClusterResponse
-	(*FinalizeUpgradeRequest)(nil),  // 21: kvtier.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil), // 22: kvtier.v1.FinalizeUpgradeResponse
-	(*RemoveNodeRequest)(nil),       // 23: kvtier.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),      // 24: kvtier.v1.RemoveNodeResponse
-	(*GetHealthRequest)(nil),        // 25: kvtier.v1.GetHealthRequest
-	(*GetHealthResponse)(nil),       // 26: kvtier.v1.GetHealthResponse
-	(*ListNodesRequest)(nil),        // 27: kvtier.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 28: kvtier.v1.ListNodesResponse
-	(*NodeStatus)(nil),              // 29: kvtier.v1.NodeStatus
-	(*NodeTraffic)(nil),             // 30: kvtier.v1.NodeTraffic
-	(*LatencyBucket)(nil),           // 31: kvtier.v1.LatencyBucket
-	(*ModelUsage)(nil),              // 32: kvtier.v1.ModelUsage
-	(*CacheUsage)(nil),              // 33: kvtier.v1.CacheUsage
-	(*WaitTimes)(nil),               // 34: kvtier.v1.WaitTimes
-	(*ExplainRequest)(nil),          // 35: kvtier.v1.ExplainRequest
-	(*ExplainResponse)(nil),         // 36: kvtier.v1.ExplainResponse
-	(*BlockExplanation)(nil),        // 37: kvtier.v1.BlockExplanation
-	(*ListMissesRequest)(nil),       // 38: kvtier.v1.ListMissesRequest
-	(*ListMissesResponse)(nil),      // 39: kvtier.v1.ListMissesResponse
-	(*PromptMiss)(nil),              // 40: kvtier.v1.PromptMiss
-	(*SaveSnapshotRequest)(nil),     // 41: kvtier.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),    // 42: kvtier.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),  // 43: kvtier.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil), // 44: kvtier.v1.RestoreSnapshotResponse
-	(*PlannedStep)(nil),             // 45: kvtier.v1.PlannedStep
-	(*UnplacedData)(nil),            // 46: kvtier.v1.UnplacedData
-	(*PlanProposal)(nil),            // 47: kvtier.v1.PlanProposal
-	(*PlanProgress)(nil),            // 48: kvtier.v1.PlanProgress
-	(*PlanStatus)(nil),              // 49: kvtier.v1.PlanStatus
-	(*DrainNodeRequest)(nil),        // 50: kvtier.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),       // 51: kvtier.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),      // 52: kvtier.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),     // 53: kvtier.v1.UndrainNodeResponse
-	(*PlanRebalanceRequest)(nil),    // 54: kvtier.v1.PlanRebalanceRequest
-	(*PlanRebalanceResponse)(nil),   // 55: kvtier.v1.PlanRebalanceResponse
-	(*ApplyPlanRequest)(nil),        // 56: kvtier.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),       // 57: kvtier.v1.ApplyPlanResponse
-	(*GetPlanRequest)(nil),          // 58: kvtier.v1.GetPlanRequest
-	(*GetPlanResponse)(nil),         // 59: kvtier.v1.GetPlanResponse
-	(*ListPlansRequest)(nil),        // 60: kvtier.v1.ListPlansRequest
-	(*ListPlansResponse)(nil),       // 61: kvtier.v1.ListPlansResponse
-	(*CancelPlanRequest)(nil),       // 62: kvtier.v1.CancelPlanRequest
-	(*CancelPlanResponse)(nil),      // 63: kvtier.v1.CancelPlanResponse
-	(*ListAuditRequest)(nil),        // 64: kvtier.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),       // 65: kvtier.v1.ListAuditResponse
-	(*RecordTraceRequest)(nil),      // 66: kvtier.v1.RecordTraceRequest
-	(*RecordTraceResponse)(nil),     // 67: kvtier.v1.RecordTraceResponse
-	(*TraceRequest)(nil),            // 68: kvtier.v1.TraceRequest
-	(*VerifyClaimsRequest)(nil),     // 69: kvtier.v1.VerifyClaimsRequest
-	(*VerifyClaimsResponse)(nil),    // 70: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesRequest)(nil),       // 71: kvtier.v1.ScrubPagesRequest
-	(*ScrubPagesResponse)(nil),      // 72: kvtier.v1.ScrubPagesResponse
-	(*ListNamespacesRequest)(nil),   // 73: kvtier.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 74: kvtier.v1.ListNamespacesResponse
-	(*StorageUsage)(nil),            // 75: kvtier.v1.StorageUsage
-	(*NamespaceStatus)(nil),         // 76: kvtier.v1.NamespaceStatus
-	(*ListTenantsRequest)(nil),      // 77: kvtier.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),     // 78: kvtier.v1.ListTenantsResponse
-	(*EngineURL)(nil),               // 79: kvtier.v1.EngineURL
-	(*TenantStatus)(nil),            // 80: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 81: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 82: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 83: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 84: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 85: kvtier.v1.NodePurgeStatus
-	nil,                             // 86: kvtier.v1.GetStatusResponse.CountersEntry
-	nil,                             // 87: kvtier.v1.CacheUsage.MissedTokensEntry
-	(*timestamppb.Timestamp)(nil),   // 88: google.protobuf.Timestamp
-	(Tier)(0),                       // 89: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 90: google.protobuf.Duration
-	(*NamespaceSelector)(nil),       // 91: kvtier.v1.NamespaceSelector
-	(Reason)(0),                     // 92: kvtier.v1.Reason
-	(*PlanStep)(nil),                // 93: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 94: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 95: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 96: kvtier.v1.AuditRecord
+	(Cause)(0),                      // 0: kvtier.v1.Cause
+	(ObjectStoreAccess)(0),          // 1: kvtier.v1.ObjectStoreAccess
+	(Verdict)(0),                    // 2: kvtier.v1.Verdict
+	(*GetStatusRequest)(nil),        // 3: kvtier.v1.GetStatusRequest
+	(*GetStatusResponse)(nil),       // 4: kvtier.v1.GetStatusResponse
+	(*Diagnosis)(nil),               // 5: kvtier.v1.Diagnosis
+	(*ObjectStoreStatus)(nil),       // 6: kvtier.v1.ObjectStoreStatus
+	(*ClusterStatus)(nil),           // 7: kvtier.v1.ClusterStatus
+	(*ConfigValue)(nil),             // 8: kvtier.v1.ConfigValue
+	(*ListTiersRequest)(nil),        // 9: kvtier.v1.ListTiersRequest
+	(*ListTiersResponse)(nil),       // 10: kvtier.v1.ListTiersResponse
+	(*TierStatus)(nil),              // 11: kvtier.v1.TierStatus
+	(*PoolStatus)(nil),              // 12: kvtier.v1.PoolStatus
+	(*DiskStatus)(nil),              // 13: kvtier.v1.DiskStatus
+	(*ListBlocksRequest)(nil),       // 14: kvtier.v1.ListBlocksRequest
+	(*ListBlocksResponse)(nil),      // 15: kvtier.v1.ListBlocksResponse
+	(*GetBlockRequest)(nil),         // 16: kvtier.v1.GetBlockRequest
+	(*GetBlockResponse)(nil),        // 17: kvtier.v1.GetBlockResponse
+	(*BlockInfo)(nil),               // 18: kvtier.v1.BlockInfo
+	(*PageInfo)(nil),                // 19: kvtier.v1.PageInfo
+	(*AttachmentInfo)(nil),          // 20: kvtier.v1.AttachmentInfo
+	(*InitClusterRequest)(nil),      // 21: kvtier.v1.InitClusterRequest
+	(*InitClusterResponse)(nil),     // 22: kvtier.v1.InitClusterResponse
+	(*FinalizeUpgradeRequest)(nil),  // 23: kvtier.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil), // 24: kvtier.v1.FinalizeUpgradeResponse
+	(*RemoveNodeRequest)(nil),       // 25: kvtier.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),      // 26: kvtier.v1.RemoveNodeResponse
+	(*GetHealthRequest)(nil),        // 27: kvtier.v1.GetHealthRequest
+	(*GetHealthResponse)(nil),       // 28: kvtier.v1.GetHealthResponse
+	(*ListNodesRequest)(nil),        // 29: kvtier.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 30: kvtier.v1.ListNodesResponse
+	(*NodeStatus)(nil),              // 31: kvtier.v1.NodeStatus
+	(*NodeTraffic)(nil),             // 32: kvtier.v1.NodeTraffic
+	(*LatencyBucket)(nil),           // 33: kvtier.v1.LatencyBucket
+	(*ModelUsage)(nil),              // 34: kvtier.v1.ModelUsage
+	(*CacheUsage)(nil),              // 35: kvtier.v1.CacheUsage
+	(*WaitTimes)(nil),               // 36: kvtier.v1.WaitTimes
+	(*ExplainRequest)(nil),          // 37: kvtier.v1.ExplainRequest
+	(*ExplainResponse)(nil),         // 38: kvtier.v1.ExplainResponse
+	(*BlockExplanation)(nil),        // 39: kvtier.v1.BlockExplanation
+	(*ListMissesRequest)(nil),       // 40: kvtier.v1.ListMissesRequest
+	(*ListMissesResponse)(nil),      // 41: kvtier.v1.ListMissesResponse
+	(*PromptMiss)(nil),              // 42: kvtier.v1.PromptMiss
+	(*SaveSnapshotRequest)(nil),     // 43: kvtier.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),    // 44: kvtier.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),  // 45: kvtier.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil), // 46: kvtier.v1.RestoreSnapshotResponse
+	(*PlannedStep)(nil),             // 47: kvtier.v1.PlannedStep
+	(*UnplacedData)(nil),            // 48: kvtier.v1.UnplacedData
+	(*PlanProposal)(nil),            // 49: kvtier.v1.PlanProposal
+	(*PlanProgress)(nil),            // 50: kvtier.v1.PlanProgress
+	(*PlanStatus)(nil),              // 51: kvtier.v1.PlanStatus
+	(*DrainNodeRequest)(nil),        // 52: kvtier.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),       // 53: kvtier.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),      // 54: kvtier.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),     // 55: kvtier.v1.UndrainNodeResponse
+	(*PlanRebalanceRequest)(nil),    // 56: kvtier.v1.PlanRebalanceRequest
+	(*PlanRebalanceResponse)(nil),   // 57: kvtier.v1.PlanRebalanceResponse
+	(*ApplyPlanRequest)(nil),        // 58: kvtier.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),       // 59: kvtier.v1.ApplyPlanResponse
+	(*GetPlanRequest)(nil),          // 60: kvtier.v1.GetPlanRequest
+	(*GetPlanResponse)(nil),         // 61: kvtier.v1.GetPlanResponse
+	(*ListPlansRequest)(nil),        // 62: kvtier.v1.ListPlansRequest
+	(*ListPlansResponse)(nil),       // 63: kvtier.v1.ListPlansResponse
+	(*CancelPlanRequest)(nil),       // 64: kvtier.v1.CancelPlanRequest
+	(*CancelPlanResponse)(nil),      // 65: kvtier.v1.CancelPlanResponse
+	(*ListAuditRequest)(nil),        // 66: kvtier.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),       // 67: kvtier.v1.ListAuditResponse
+	(*RecordTraceRequest)(nil),      // 68: kvtier.v1.RecordTraceRequest
+	(*RecordTraceResponse)(nil),     // 69: kvtier.v1.RecordTraceResponse
+	(*TraceRequest)(nil),            // 70: kvtier.v1.TraceRequest
+	(*VerifyClaimsRequest)(nil),     // 71: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 72: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 73: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 74: kvtier.v1.ScrubPagesResponse
+	(*ListNamespacesRequest)(nil),   // 75: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 76: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 77: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 78: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 79: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 80: kvtier.v1.ListTenantsResponse
+	(*EngineURL)(nil),               // 81: kvtier.v1.EngineURL
+	(*TenantStatus)(nil),            // 82: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 83: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 84: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 85: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 86: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 87: kvtier.v1.NodePurgeStatus
+	nil,                             // 88: kvtier.v1.GetStatusResponse.CountersEntry
+	nil,                             // 89: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 90: google.protobuf.Timestamp
+	(Tier)(0),                       // 91: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 92: google.protobuf.Duration
+	(*NamespaceSelector)(nil),       // 93: kvtier.v1.NamespaceSelector
+	(Reason)(0),                     // 94: kvtier.v1.Reason
+	(*PlanStep)(nil),                // 95: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 96: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 97: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 98: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	88,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	86,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
-	6,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
-	9,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
-	5,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
-	18,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
-	4,   // 6: kvtier.v1.GetStatusResponse.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	33,  // 7: kvtier.v1.GetStatusResponse.usage:type_name -> kvtier.v1.CacheUsage
-	0,   // 8: kvtier.v1.ObjectStoreStatus.access:type_name -> kvtier.v1.ObjectStoreAccess
-	9,   // 9: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	89,  // 10: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
-	11,  // 11: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
-	9,   // 12: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	10,  // 13: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
-	89,  // 14: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	16,  // 15: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
-	16,  // 16: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
-	17,  // 17: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	89,  // 18: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	90,  // 19: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	90,  // 20: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	89,  // 21: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	90,  // 22: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	90,  // 23: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	29,  // 24: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	88,  // 25: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
-	9,   // 26: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	90,  // 27: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
-	30,  // 28: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	4,   // 29: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	33,  // 30: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
-	32,  // 31: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
-	31,  // 32: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
-	33,  // 33: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	87,  // 34: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
-	34,  // 35: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
-	34,  // 36: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	90,  // 37: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	90,  // 38: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	90,  // 39: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	90,  // 40: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	88,  // 41: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
-	37,  // 42: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
-	1,   // 43: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	37,  // 44: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	91,  // 45: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	40,  // 46: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	88,  // 47: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	92,  // 48: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	93,  // 49: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	45,  // 50: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	46,  // 51: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	90,  // 52: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	90,  // 53: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	94,  // 54: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	48,  // 55: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	95,  // 56: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	47,  // 57: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	49,  // 58: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	95,  // 59: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	47,  // 60: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	93,  // 61: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	95,  // 62: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	49,  // 63: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	49,  // 64: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	49,  // 65: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	88,  // 66: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	96,  // 67: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	91,  // 68: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	90,  // 69: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	68,  // 70: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	91,  // 71: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	76,  // 72: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	75,  // 73: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	80,  // 74: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	79,  // 75: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
-	88,  // 76: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
-	75,  // 77: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	91,  // 78: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	85,  // 79: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	2,   // 80: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	7,   // 81: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	12,  // 82: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	14,  // 83: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	27,  // 84: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	19,  // 85: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	23,  // 86: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	21,  // 87: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
-	25,  // 88: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	35,  // 89: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	38,  // 90: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	41,  // 91: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	43,  // 92: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	50,  // 93: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	52,  // 94: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	54,  // 95: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	56,  // 96: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	58,  // 97: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	60,  // 98: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	62,  // 99: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	64,  // 100: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	73,  // 101: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	77,  // 102: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	81,  // 103: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	83,  // 104: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	66,  // 105: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	69,  // 106: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	71,  // 107: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	3,   // 108: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	8,   // 109: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	13,  // 110: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	15,  // 111: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	28,  // 112: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	20,  // 113: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	24,  // 114: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	22,  // 115: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
-	26,  // 116: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	36,  // 117: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	39,  // 118: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	42,  // 119: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	44,  // 120: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	51,  // 121: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	53,  // 122: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	55,  // 123: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	57,  // 124: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	59,  // 125: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	61,  // 126: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	63,  // 127: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	65,  // 128: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	74,  // 129: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	78,  // 130: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	82,  // 131: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	84,  // 132: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	67,  // 133: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	70,  // 134: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	72,  // 135: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	108, // [108:136] is the sub-list for method output_type
-	80,  // [80:108] is the sub-list for method input_type
-	80,  // [80:80] is the sub-list for extension type_name
-	80,  // [80:80] is the sub-list for extension extendee
-	0,   // [0:80] is the sub-list for field type_name
+	90,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	88,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	8,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
+	11,  // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
+	7,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
+	20,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
+	6,   // 6: kvtier.v1.GetStatusResponse.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	35,  // 7: kvtier.v1.GetStatusResponse.usage:type_name -> kvtier.v1.CacheUsage
+	5,   // 8: kvtier.v1.GetStatusResponse.diagnoses:type_name -> kvtier.v1.Diagnosis
+	0,   // 9: kvtier.v1.Diagnosis.cause:type_name -> kvtier.v1.Cause
+	1,   // 10: kvtier.v1.ObjectStoreStatus.access:type_name -> kvtier.v1.ObjectStoreAccess
+	11,  // 11: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
+	91,  // 12: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	13,  // 13: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
+	11,  // 14: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
+	12,  // 15: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
+	91,  // 16: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	18,  // 17: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
+	18,  // 18: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
+	19,  // 19: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
+	91,  // 20: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	92,  // 21: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	92,  // 22: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	91,  // 23: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	92,  // 24: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	92,  // 25: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	5,   // 26: kvtier.v1.InitClusterResponse.wrong_addresses:type_name -> kvtier.v1.Diagnosis
+	31,  // 27: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	90,  // 28: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	11,  // 29: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
+	92,  // 30: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	32,  // 31: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	6,   // 32: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	5,   // 33: kvtier.v1.NodeStatus.wrong_addresses:type_name -> kvtier.v1.Diagnosis
+	35,  // 34: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	34,  // 35: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	33,  // 36: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	35,  // 37: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	89,  // 38: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	36,  // 39: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	36,  // 40: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	92,  // 41: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	92,  // 42: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	92,  // 43: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	92,  // 44: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	90,  // 45: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	39,  // 46: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	2,   // 47: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
+	39,  // 48: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
+	93,  // 49: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	42,  // 50: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
+	90,  // 51: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	94,  // 52: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	95,  // 53: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	47,  // 54: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	48,  // 55: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
+	92,  // 56: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	92,  // 57: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	96,  // 58: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	50,  // 59: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	97,  // 60: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	49,  // 61: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	51,  // 62: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	97,  // 63: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	49,  // 64: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	95,  // 65: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	97,  // 66: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	51,  // 67: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	51,  // 68: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	51,  // 69: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	90,  // 70: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	98,  // 71: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	93,  // 72: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	92,  // 73: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	70,  // 74: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	93,  // 75: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	78,  // 76: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	77,  // 77: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	82,  // 78: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	81,  // 79: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
+	90,  // 80: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
+	77,  // 81: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	93,  // 82: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	87,  // 83: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	3,   // 84: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	9,   // 85: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	14,  // 86: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	16,  // 87: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	29,  // 88: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	21,  // 89: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	25,  // 90: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	23,  // 91: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
+	27,  // 92: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	37,  // 93: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	40,  // 94: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	43,  // 95: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	45,  // 96: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	52,  // 97: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	54,  // 98: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	56,  // 99: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	58,  // 100: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	60,  // 101: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	62,  // 102: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	64,  // 103: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	66,  // 104: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	75,  // 105: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	79,  // 106: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	83,  // 107: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	85,  // 108: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	68,  // 109: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	71,  // 110: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	73,  // 111: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	4,   // 112: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	10,  // 113: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	15,  // 114: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	17,  // 115: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	30,  // 116: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	22,  // 117: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	26,  // 118: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	24,  // 119: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
+	28,  // 120: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	38,  // 121: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	41,  // 122: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	44,  // 123: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	46,  // 124: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	53,  // 125: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	55,  // 126: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	57,  // 127: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	59,  // 128: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	61,  // 129: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	63,  // 130: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	65,  // 131: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	67,  // 132: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	76,  // 133: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	80,  // 134: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	84,  // 135: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	86,  // 136: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	69,  // 137: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	72,  // 138: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	74,  // 139: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	112, // [112:140] is the sub-list for method output_type
+	84,  // [84:112] is the sub-list for method input_type
+	84,  // [84:84] is the sub-list for extension type_name
+	84,  // [84:84] is the sub-list for extension extendee
+	0,   // [0:84] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -7705,7 +7922,7 @@ func file_kvtier_v1_admin_proto_init() {
 	}
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_admin_proto_msgTypes[49].OneofWrappers = []any{
+	file_kvtier_v1_admin_proto_msgTypes[50].OneofWrappers = []any{
 		(*DrainNodeResponse_Proposal)(nil),
 		(*DrainNodeResponse_Status)(nil),
 	}
@@ -7714,8 +7931,8 @@ func file_kvtier_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   86,
+			NumEnums:      3,
+			NumMessages:   87,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

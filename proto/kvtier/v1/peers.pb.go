@@ -341,9 +341,11 @@ type AddressCheck struct {
 	// In the third message: the sender's gossip_token has not arrived.
 	TokenMissing bool `protobuf:"varint,6,opt,name=token_missing,json=tokenMissing,proto3" json:"token_missing,omitempty"`
 	// In the third message: some node has reached the sender at peer_address since the sender started.
-	Verified      bool `protobuf:"varint,7,opt,name=verified,proto3" json:"verified,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Verified bool `protobuf:"varint,7,opt,name=verified,proto3" json:"verified,omitempty"`
+	// With peer_fault: another node answers at that address, which no partition can cause. Release 0.2 never sets it.
+	ReachedWrongNode bool `protobuf:"varint,8,opt,name=reached_wrong_node,json=reachedWrongNode,proto3" json:"reached_wrong_node,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *AddressCheck) Reset() {
@@ -421,6 +423,13 @@ func (x *AddressCheck) GetTokenMissing() bool {
 func (x *AddressCheck) GetVerified() bool {
 	if x != nil {
 		return x.Verified
+	}
+	return false
+}
+
+func (x *AddressCheck) GetReachedWrongNode() bool {
+	if x != nil {
+		return x.ReachedWrongNode
 	}
 	return false
 }
@@ -3549,7 +3558,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\bisolated\x18\n" +
 	" \x01(\bR\bisolated\x12!\n" +
 	"\flinked_nodes\x18\x05 \x03(\fR\vlinkedNodes\x12$\n" +
-	"\x0ecan_lead_store\x18\v \x01(\bR\fcanLeadStore\"\xef\x01\n" +
+	"\x0ecan_lead_store\x18\v \x01(\bR\fcanLeadStore\"\x9d\x02\n" +
 	"\fAddressCheck\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12!\n" +
 	"\fpeer_address\x18\x02 \x01(\tR\vpeerAddress\x12%\n" +
@@ -3558,7 +3567,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\n" +
 	"peer_fault\x18\x05 \x01(\tR\tpeerFault\x12#\n" +
 	"\rtoken_missing\x18\x06 \x01(\bR\ftokenMissing\x12\x1a\n" +
-	"\bverified\x18\a \x01(\bR\bverified\"Q\n" +
+	"\bverified\x18\a \x01(\bR\bverified\x12,\n" +
+	"\x12reached_wrong_node\x18\b \x01(\bR\x10reachedWrongNode\"Q\n" +
 	"\vStateDigest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x12\n" +

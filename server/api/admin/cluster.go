@@ -33,6 +33,7 @@ func (s *Service) InitCluster(
 		return nil, fmt.Errorf("%s%w", strings.Join(append(addresses.Lines(), ""), "; "), err)
 	}
 	resp.AddressProblems = addresses.Lines()
+	resp.WrongAddresses = addresses.Diagnoses()
 	return resp, nil
 }
 

@@ -172,6 +172,7 @@ func (s *Service) FillUsage(status *kvtierv1.NodeStatus) {
 	status.Traffic = s.nodeTraffic(&snapshot)
 	if node := s.Cluster.Node(); node != nil {
 		status.BrokenLinks = append(s.Monitor.Addresses.Lines(), node.BrokenLinks()...)
+		status.WrongAddresses = s.Monitor.Addresses.Diagnoses()
 		status.StaleReason = node.Directory().StaleReason()
 		if report, isOutlier := node.ClockReport(); isOutlier {
 			status.ClockProblem = report
@@ -212,6 +213,7 @@ func (s *Service) collectUsage(
 				node.Problems = resp.GetProblems()
 				node.NotReady = resp.GetNotReady()
 				node.BrokenLinks = resp.GetBrokenLinks()
+				node.WrongAddresses = resp.GetWrongAddresses()
 				node.StaleReason = resp.GetStaleReason()
 				node.ClockProblem = resp.GetClockProblem()
 				node.HasMaxAge = resp.GetHasMaxAge()

@@ -82,7 +82,11 @@ func (s *Service) GetStatus(ctx context.Context, _ *kvtierv1.GetStatusRequest) (
 	}
 
 	out.State, out.Problems = s.Monitor.Health()
-	out.Warnings = append(out.Warnings, s.Monitor.Warnings(s.remoteEngines(ctx)...)...)
+	findings := s.Monitor.Findings(s.remoteEngines(ctx)...)
+	out.Warnings = append(out.Warnings, s.Monitor.Warnings(findings)...)
+	for _, f := range findings {
+		out.Diagnoses = append(out.Diagnoses, &kvtierv1.Diagnosis{Cause: f.Cause, Text: f.String()})
+	}
 	for _, f := range s.Config().Fields() {
 		out.Config = append(out.Config, &kvtierv1.ConfigValue{Name: f.Name, Value: f.Value, Origin: f.Origin})
 	}

@@ -2,10 +2,12 @@ package metrics
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -16,13 +18,18 @@ import (
 type Finding struct {
 	Tenant string
 	Model  string // empty if the engine has not used one
-	Cause  string // a metric label
+	Cause  kvtierv1.Cause
 	Advice string // the evidence and the remedy
+}
+
+// causeLabel returns a cause as a metric label, such as "no_reuse".
+func causeLabel(cause kvtierv1.Cause) string {
+	return strings.ToLower(strings.TrimPrefix(cause.String(), "CAUSE_"))
 }
 
 // String returns the warning shown by "kvtier status". Tenants choose names, so they are quoted.
 func (f Finding) String() string {
-	if f.Cause == causeSplit {
+	if f.Cause == kvtierv1.Cause_CAUSE_LAYOUT_MISMATCH {
 		return fmt.Sprintf("engines of tenant %q %s", f.Tenant, f.Advice)
 	}
 	if f.Model == "" {
@@ -53,35 +60,37 @@ const (
 // storedMissAdvice gives the cause and the advice for each group of reasons for which a stored
 // block can still miss.
 var storedMissAdvice = []struct {
-	cause   string
+	cause   kvtierv1.Cause
 	reasons []paging.Reason
 	advice  string
 }{
-	{"fetch_timeout", []paging.Reason{paging.ReasonTimeout, paging.ReasonCancelled},
+	{kvtierv1.Cause_CAUSE_FETCH_TIMEOUT, []paging.Reason{paging.ReasonTimeout, paging.ReasonCancelled},
 		"were not loaded in time; raise the engine's fetch_timeout, or check the disks and the network"},
-	{"too_slow", []paging.Reason{paging.ReasonTooSlow},
+	{kvtierv1.Cause_CAUSE_TOO_SLOW, []paging.Reason{paging.ReasonTooSlow},
 		"would load too slowly; raise the engine's fetch_timeout, check its prefill_rate, or add disks"},
-	{"no_space", []paging.Reason{paging.ReasonNoSpace, paging.ReasonOverQuota},
+	{kvtierv1.Cause_CAUSE_NO_SPACE, []paging.Reason{paging.ReasonNoSpace, paging.ReasonOverQuota},
 		"found no room in memory; raise the tenant's quota or the tier's size, or release leases and pins"},
-	{"missing_parts", []paging.Reason{paging.ReasonPartMissing},
+	{kvtierv1.Cause_CAUSE_MISSING_PARTS, []paging.Reason{paging.ReasonPartMissing},
 		"lack some parts or an earlier block; check that every rank stores its pages"},
 }
 
-// diagnose returns the most likely cause of a model's lack of hits, or "" if there is none or it is
-// too early to tell. It checks direct evidence, such as refused writes, before indirect evidence,
-// such as a lack of reads.
-func diagnose(e *tier.Traffic) (cause, advice string) {
+// diagnose returns the most likely cause of a model's lack of hits, or zero values if there is none
+// or it is too early to tell. It checks direct evidence, such as refused writes, before indirect
+// evidence, such as a lack of reads.
+func diagnose(e *tier.Traffic) (cause kvtierv1.Cause, advice string) {
 	hits, requested := e.Hits(), e.Requested()
 	lowHitRate := float64(hits) <= poorHitRate*float64(requested)
 
 	// Check whether most writes are refused.
 	switch {
 	case lowHitRate && e.OverQuotaWrites >= minCalls && 2*e.OverQuotaWrites > e.Writes:
-		return "over_quota", fmt.Sprintf("the tenant's quota refused %d of %d writes; "+
-			"raise the quota, or release leases and pins", e.OverQuotaWrites, e.Writes)
+		return kvtierv1.Cause_CAUSE_OVER_QUOTA, fmt.Sprintf(
+			"the tenant's quota refused %d of %d writes; "+
+				"raise the quota, or release leases and pins", e.OverQuotaWrites, e.Writes)
 	case lowHitRate && e.NoSpaceWrites >= minCalls && 2*e.NoSpaceWrites > e.Writes:
-		return "no_space", fmt.Sprintf("%d of %d writes found no space; "+
-			"enlarge the tier, or release leases and pins", e.NoSpaceWrites, e.Writes)
+		return kvtierv1.Cause_CAUSE_NO_SPACE, fmt.Sprintf(
+			"%d of %d writes found no space; "+
+				"enlarge the tier, or release leases and pins", e.NoSpaceWrites, e.Writes)
 	}
 
 	// Blocks that are stored but not delivered indicate a fault, even if few prompts repeat.
@@ -101,26 +110,33 @@ func diagnose(e *tier.Traffic) (cause, advice string) {
 	// The remaining causes are errors in the configuration of the engines, or a lack of reuse.
 	switch {
 	case lowHitRate && e.IncompleteBlocks >= minCalls:
-		return "missing_parts", fmt.Sprintf("%d blocks were dropped because some parts never arrived; "+
-			"check that every rank stores its pages", e.IncompleteBlocks)
+		return kvtierv1.Cause_CAUSE_MISSING_PARTS, fmt.Sprintf(
+			"%d blocks were dropped because some parts never arrived; "+
+				"check that every rank stores its pages", e.IncompleteBlocks)
 
 	case lowHitRate && e.RehashedPrompts >= minRehashedPrompts:
-		return "unstable_hashes", fmt.Sprintf("%s were stored again with the same KV data but other block hashes; "+
-			"give all engines the same PYTHONHASHSEED and hash algorithm, and do not vary cache_salt per request",
+		return kvtierv1.Cause_CAUSE_UNSTABLE_HASHES, fmt.Sprintf(
+			"%s were stored again with the same KV data but other block hashes; "+
+				"give all engines the same PYTHONHASHSEED and hash algorithm, and do not vary cache_salt per request",
 			units.Count(int(e.RehashedPrompts), "prompt"))
 
 	case lowHitRate && e.Reads >= 2*minCalls && requested > 0 && e.WrittenBytes == 0:
-		return "never_stores", fmt.Sprintf("its engines asked for %d tokens but stored nothing; "+
-			"check their logs, and that kv_role is not kv_consumer unless other engines store these prompts", requested)
+		return kvtierv1.Cause_CAUSE_NEVER_STORES, fmt.Sprintf(
+			"its engines asked for %d tokens but stored nothing; "+
+				"check their logs, and that kv_role is not kv_consumer unless other engines store these prompts",
+			requested)
 
 	case e.Reads == 0 && e.Writes >= 2*minCalls:
-		return "never_reads", fmt.Sprintf("its engines stored %v but looked nothing up; check that prefix caching "+
-			"is on, and that kv_role is not kv_producer unless other nodes read these pages", units.Size(e.WrittenBytes))
+		return kvtierv1.Cause_CAUSE_NEVER_READS, fmt.Sprintf(
+			"its engines stored %v but looked nothing up; check that prefix caching "+
+				"is on, and that kv_role is not kv_producer unless other nodes read these pages",
+			units.Size(e.WrittenBytes))
 
 	case e.Reads >= minCallsNoReuse && requested > 0 && 100*hits <= requested: // at most 1% hit
-		return "no_reuse", fmt.Sprintf("%d of %d tokens hit. That is normal for a cold cache or unique prompts; "+
-			"otherwise the engines' hash seeds differ (set PYTHONHASHSEED), or blocks are evicted before they are "+
-			"reused; see kvtier explain", hits, requested)
+		return kvtierv1.Cause_CAUSE_NO_REUSE, fmt.Sprintf(
+			"%d of %d tokens hit. That is normal for a cold cache or unique prompts; "+
+				"otherwise the engines' hash seeds differ (set PYTHONHASHSEED), or blocks are evicted before they are "+
+				"reused; see kvtier explain", hits, requested)
 	}
-	return "", ""
+	return kvtierv1.Cause_CAUSE_UNSPECIFIED, ""
 }

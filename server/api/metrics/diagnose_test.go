@@ -1,6 +1,7 @@
 package metrics
 
 import (
+	"cmp"
 	"strings"
 	"testing"
 
@@ -57,7 +58,8 @@ func TestDiagnose(t *testing.T) {
 			"no_space", "40 of 50"},
 		{"rare refusals", evidenceOfPrompts(100, 0, absent, func(e *tier.Traffic) { e.OverQuotaWrites = 20 }), "", ""},
 	} {
-		if cause, advice := diagnose(&test.evidence); cause != test.cause || !strings.Contains(advice, test.advice) {
+		cause, advice := diagnose(&test.evidence)
+		if causeLabel(cause) != cmp.Or(test.cause, "unspecified") || !strings.Contains(advice, test.advice) {
 			t.Errorf("%s: got %q (%s), want %q with %q", test.name, cause, advice, test.cause, test.advice)
 		}
 	}

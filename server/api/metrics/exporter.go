@@ -260,7 +260,7 @@ func (m *Monitor) collectHealth(emit emitFunc) {
 
 	sameLabels := func(a, b Finding) bool { return a.Tenant == b.Tenant && a.Model == b.Model && a.Cause == b.Cause }
 	for _, f := range slices.CompactFunc(m.Findings(), sameLabels) {
-		emit(misconfigured, 1, f.Tenant, f.Model, f.Cause)
+		emit(misconfigured, 1, f.Tenant, f.Model, causeLabel(f.Cause))
 	}
 
 	type labels struct{ tenant, action string }

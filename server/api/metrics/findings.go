@@ -1,6 +1,7 @@
 package metrics
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"sync"
@@ -62,8 +63,8 @@ func (m *Monitor) Tick(now time.Time) {
 }
 
 // Warnings returns the engines' reports and the findings as text, and a warning for each tenant that
-// has too many models. remote is passed to Findings.
-func (m *Monitor) Warnings(remote ...*kvtierv1.EngineNamespaces) (warnings []string) {
+// has too many models.
+func (m *Monitor) Warnings(findings []Finding) (warnings []string) {
 	if v := m.ClusterVersion.Saved(); v != 0 && v < release.Current {
 		warnings = append(warnings, fmt.Sprintf("the upgrade from %v to %v is not finalized; once all nodes run it "+
 			"and you will not roll back, run kvtier cluster finalize", v, release.Current))
@@ -90,7 +91,7 @@ func (m *Monitor) Warnings(remote ...*kvtierv1.EngineNamespaces) (warnings []str
 	for _, copies := range m.Attachments.CPUCopies() {
 		warnings = append(warnings, copies.String())
 	}
-	for _, finding := range m.Findings(remote...) {
+	for _, finding := range findings {
 		warnings = append(warnings, finding.String())
 	}
 	for _, t := range m.Hierarchy.Traffic() {
@@ -109,7 +110,7 @@ func (m *Monitor) Findings(remote ...*kvtierv1.EngineNamespaces) []Finding {
 	before, now := m.history.windowStart(), m.sampleTraffic(time.Now())
 	findings := unusedFindings(m.Attachments.List(), now)
 	for key, total := range now.models {
-		if cause, advice := diagnose(new(total.Since(new(before.models[key])))); cause != "" {
+		if cause, advice := diagnose(new(total.Since(new(before.models[key])))); advice != "" {
 			findings = append(findings, Finding{key.tenant, key.model, cause, advice})
 		}
 	}
@@ -123,7 +124,7 @@ func (m *Monitor) Findings(remote ...*kvtierv1.EngineNamespaces) []Finding {
 	}
 
 	slices.SortStableFunc(findings, func(a, b Finding) int {
-		return slices.Compare([]string{a.Tenant, a.Model, a.Cause}, []string{b.Tenant, b.Model, b.Cause})
+		return cmp.Or(cmp.Compare(a.Tenant, b.Tenant), cmp.Compare(a.Model, b.Model), cmp.Compare(a.Cause, b.Cause))
 	})
 	return findings
 }
@@ -140,9 +141,10 @@ func unusedFindings(attachments []*kvtierv1.AttachmentInfo, now trafficSample) (
 		delete(idle, key.tenant)
 	}
 
+	const advice = "its engines are attached but have never read or written; " +
+		"unless they have had no requests, check their logs for connector errors"
 	for tenant := range idle {
-		findings = append(findings, Finding{Tenant: tenant, Cause: "unused", Advice: "its engines are attached but " +
-			"have never read or written; unless they have had no requests, check their logs for connector errors"})
+		findings = append(findings, Finding{Tenant: tenant, Cause: kvtierv1.Cause_CAUSE_UNUSED, Advice: advice})
 	}
 	return findings
 }

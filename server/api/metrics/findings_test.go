@@ -20,7 +20,7 @@ func TestOnlyLongAttachedEnginesWithoutTrafficAreUnused(t *testing.T) {
 		{Tenant: "exited", Age: old, OrphanedFor: durationpb.New(time.Second)},
 	}, trafficSample{models: map[modelKey]tier.Traffic{{"busy", "m"}: {Reads: 1}}})
 
-	if len(findings) != 1 || findings[0].Tenant != "idle" || findings[0].Cause != "unused" {
+	if len(findings) != 1 || findings[0].Tenant != "idle" || causeLabel(findings[0].Cause) != "unused" {
 		t.Errorf("got %v, want only the idle tenant", findings)
 	}
 }

@@ -17,8 +17,6 @@ import (
 // from sharing pages.
 
 const (
-	causeSplit = "layout_mismatch"
-
 	// Tenants choose their layouts and names, so these limit the work and the output that one can cause.
 	maxLayoutsPerName  = 256
 	maxSplitsPerTenant = 8
@@ -90,10 +88,12 @@ func splitFindings(byName map[modelKey][]*usedLayout) (findings []Finding) {
 		perTenant[key.tenant]++
 
 		differences := paging.LayoutDifferences(pair[0].Layout, pair[1].Layout)
-		findings = append(findings, Finding{key.tenant, tier.ModelName(pair[0].Model), causeSplit, fmt.Sprintf(
+		advice := fmt.Sprintf(
 			"serve %q with different layouts, which share no pages (%s); configure them alike, unless this is "+
 				"intended or an upgrade is in progress",
-			key.model, strings.Join(differences[:min(len(differences), maxDifferences)], "; "))})
+			key.model, strings.Join(differences[:min(len(differences), maxDifferences)], "; "))
+		findings = append(findings,
+			Finding{key.tenant, tier.ModelName(pair[0].Model), kvtierv1.Cause_CAUSE_LAYOUT_MISMATCH, advice})
 	}
 	return findings
 }

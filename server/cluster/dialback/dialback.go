@@ -18,7 +18,6 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -45,8 +44,6 @@ const (
 	maxConcurrentChecks = 64
 	maxMessageBytes     = 4 << 10
 	maxResults          = 1024
-
-	cannotConnect = "cannot connect" // begins the only peer fault that a partition can cause
 )
 
 // Local describes the local node.
@@ -77,7 +74,7 @@ type Checker struct {
 
 // result holds the problems that a check has found, by the node that advertises the address.
 type result struct {
-	problems map[ids.NodeID]string
+	problems map[ids.NodeID]*kvtierv1.Diagnosis
 	at       time.Time
 }
 
@@ -178,7 +175,7 @@ func (c *Checker) exchange(ctx context.Context, local *Local, conn *peer.Conn, i
 
 	// A gossip port does not identify itself, so its owner reports whether a token has arrived there.
 	checksGossip := local.Gossip != nil && theirs.GetGossipAddress() != ""
-	ours.PeerFault = dialPeerPort(ctx, local.Port, conn.Node, theirs.GetPeerAddress())
+	ours.PeerFault, ours.ReachedWrongNode = dialPeerPort(ctx, local.Port, conn.Node, theirs.GetPeerAddress())
 	if checksGossip && ours.GetPeerFault() == "" {
 		local.Gossip.Knock(theirs.GetGossipAddress(), theirs.GetGossipToken())
 	}
@@ -200,11 +197,11 @@ func (c *Checker) exchange(ctx context.Context, local *Local, conn *peer.Conn, i
 		return false
 	}
 
-	problems := map[ids.NodeID]string{}
-	if problem := describe(&ours, &theirs); problem != "" {
+	problems := map[ids.NodeID]*kvtierv1.Diagnosis{}
+	if problem := diagnose(&ours, &theirs); problem != nil {
 		problems[local.Port.ID()] = problem
 	}
-	if problem := describe(&theirs, &ours); problem != "" {
+	if problem := diagnose(&theirs, &ours); problem != nil {
 		problems[conn.Node] = problem
 	}
 	c.record(conn.Node, problems)
@@ -212,47 +209,50 @@ func (c *Checker) exchange(ctx context.Context, local *Local, conn *peer.Conn, i
 }
 
 // dialPeerPort returns why address does not lead to node, or "" if it does.
-func dialPeerPort(ctx context.Context, port *peer.Mux, node ids.NodeID, address string) string {
+func dialPeerPort(
+	ctx context.Context,
+	port *peer.Mux,
+	node ids.NodeID,
+	address string,
+) (fault string, reachedWrongNode bool) {
 	switch intro, err := port.Discover(ctx, address, ""); {
 	case errors.Is(err, peer.ErrSelf):
-		return "reaches itself there"
+		return "reaches itself there", true
 	case err != nil:
-		return fmt.Sprintf("%s (%v)", cannotConnect, err)
+		return fmt.Sprintf("cannot connect (%v)", err), false // release 0.2 looks for the first two words
 	case intro.Node != node:
-		return fmt.Sprintf("reaches node %s there", intro.Node.Short())
+		return fmt.Sprintf("reaches node %s there", intro.Node.Short()), true
 	}
-	return ""
+	return "", false
 }
 
-// describe returns the problem with the addresses of owner, or "". Both sides of a check get the same text.
-func describe(owner, prober *kvtierv1.AddressCheck) string {
+// diagnose returns the problem with the addresses of owner, or nil. Both sides of a check get the same text.
+// The commands of release 0.2 look for "does not lead to NAME: " in it.
+func diagnose(owner, prober *kvtierv1.AddressCheck) *kvtierv1.Diagnosis {
 	switch {
-	case owner.GetVerified() && strings.HasPrefix(prober.GetPeerFault(), cannotConnect):
 	case prober.GetPeerFault() != "":
-		return fmt.Sprintf("advertised address %s does not lead to %s: %s %s; set peer-advertise on %[2]s to the "+
+		if owner.GetVerified() && !prober.GetReachedWrongNode() {
+			return nil // the address has worked, so this is a partition
+		}
+		text := fmt.Sprintf("advertised address %s does not lead to %s: %s %s; set peer-advertise on %[2]s to the "+
 			"host and port at which other nodes reach it, or check the firewalls",
 			owner.GetPeerAddress(), owner.GetName(), prober.GetName(), prober.GetPeerFault())
+		return &kvtierv1.Diagnosis{Cause: kvtierv1.Cause_CAUSE_PEER_ADDRESS, NodeName: owner.GetName(), Text: text}
 	case owner.GetTokenMissing():
-		return fmt.Sprintf("advertised gossip address %s does not lead to %s: a message from %s did not arrive; "+
+		text := fmt.Sprintf("advertised gossip address %s does not lead to %s: a message from %s did not arrive; "+
 			"set gossip-advertise on %[2]s to the IP address and port at which other nodes reach it, "+
 			"or check the firewalls and gossip-key", owner.GetGossipAddress(), owner.GetName(), prober.GetName())
+		return &kvtierv1.Diagnosis{Cause: kvtierv1.Cause_CAUSE_GOSSIP_ADDRESS, NodeName: owner.GetName(), Text: text}
 	}
-	return ""
-}
-
-// Owner returns the name of the node that a line of Problems is about, and false for any other text.
-func Owner(line string) (name string, ok bool) {
-	_, rest, ok := strings.Cut(line, " does not lead to ")
-	name, _, _ = strings.Cut(rest, ": ")
-	return name, ok
+	return nil
 }
 
 // record replaces the result of the previous check with a node, and logs the problems that are new.
-func (c *Checker) record(with ids.NodeID, problems map[ids.NodeID]string) {
+func (c *Checker) record(with ids.NodeID, problems map[ids.NodeID]*kvtierv1.Diagnosis) {
 	known := c.Problems()
 	for node, problem := range problems {
-		if known[node] == "" {
-			c.log.Warn("an advertised address does not lead to its node", "problem", problem)
+		if known[node] == nil {
+			c.log.Warn("an advertised address does not lead to its node", "problem", problem.GetText())
 		}
 	}
 
@@ -264,27 +264,41 @@ func (c *Checker) record(with ids.NodeID, problems map[ids.NodeID]string) {
 	}
 }
 
-// Problems returns one line for each node, including this one, whose advertised address does not lead to it.
+// Problems returns a diagnosis for each node, including this one, whose advertised address does not lead to it.
 // c may be nil.
-func (c *Checker) Problems() map[ids.NodeID]string {
+func (c *Checker) Problems() map[ids.NodeID]*kvtierv1.Diagnosis {
 	if c == nil {
 		return nil
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	all := map[ids.NodeID]string{}
+	all := map[ids.NodeID]*kvtierv1.Diagnosis{}
 	for with, r := range c.results {
 		if time.Since(r.at) > resultTTL {
 			delete(c.results, with)
 			continue
 		}
 		for node, problem := range r.problems {
-			all[node] = min(problem, cmp.Or(all[node], problem)) // the same one in each call
+			if all[node] == nil || compareTexts(problem, all[node]) < 0 { // the same one in each call
+				all[node] = problem
+			}
 		}
 	}
 	return all
 }
 
-// Lines returns the lines of Problems in order. c may be nil.
-func (c *Checker) Lines() []string { return slices.Sorted(maps.Values(c.Problems())) }
+func compareTexts(a, b *kvtierv1.Diagnosis) int { return cmp.Compare(a.GetText(), b.GetText()) }
+
+// Diagnoses returns the values of Problems in order. c may be nil.
+func (c *Checker) Diagnoses() []*kvtierv1.Diagnosis {
+	return slices.SortedFunc(maps.Values(c.Problems()), compareTexts)
+}
+
+// Lines returns the texts of Diagnoses. c may be nil.
+func (c *Checker) Lines() (lines []string) {
+	for _, d := range c.Diagnoses() {
+		lines = append(lines, d.GetText())
+	}
+	return lines
+}

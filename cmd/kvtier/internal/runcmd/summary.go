@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/kvtier/kvtier/client"
@@ -94,13 +93,15 @@ func likelyCause(before, after sample, asGiven bool) string {
 	written := now.GetWrittenBytes() - was.GetWrittenBytes()
 
 	isNew := func(namespace string) bool { return !slices.Contains(before.stored, namespace) }
-	isDiagnosis := func(warning string) bool { return strings.Contains(warning, "no benefit from the cache") }
-	switch diagnosis := slices.IndexFunc(after.status.GetWarnings(), isDiagnosis); {
+
+	// Engines whose layouts differ still hit their own pages.
+	explainsMisses := func(d *kvtierv1.Diagnosis) bool { return d.GetCause() != kvtierv1.Cause_CAUSE_LAYOUT_MISMATCH }
+	switch diagnosis := slices.IndexFunc(after.status.GetDiagnoses(), explainsMisses); {
 	case len(before.stored) > 0 && slices.ContainsFunc(after.stored, isNew):
 		return "the earlier pages are of another model or of other engine settings, such as --block-size, " +
 			"--dtype or the TP size; see docs/troubleshooting.md#engines-do-not-share"
 	case diagnosis >= 0:
-		return after.status.GetWarnings()[diagnosis]
+		return after.status.GetDiagnoses()[diagnosis].GetText()
 	case !hasTraffic(before, after) && asGiven:
 		return "no engine looked up a whole block; if the command wraps one, give it the arguments that " +
 			"kvtier run --dry-run prints for that engine" + help

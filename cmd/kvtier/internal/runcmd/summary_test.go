@@ -24,7 +24,10 @@ func TestSummary(t *testing.T) {
 		usage.RequestedTokens = 1
 		return sample{&status{Usage: usage}, stored}
 	}
-	warned := sample{status: &status{Warnings: []string{"other", "m gets no benefit from the cache: set the seed"}}}
+	warned := sample{status: &status{Diagnoses: []*kvtierv1.Diagnosis{
+		{Cause: kvtierv1.Cause_CAUSE_LAYOUT_MISMATCH, Text: "other"},
+		{Cause: kvtierv1.Cause_CAUSE_UNSTABLE_HASHES, Text: "set the seed"},
+	}}}
 	for want, c := range map[string]struct{ before, after sample }{
 		"30 tokens were served from the cache, of 60 looked up":        {hits(1, 10), hits(1, 40)},
 		"2 tokens were served from the cache since the node restarted": {hits(1, 10), hits(2, 2)},
