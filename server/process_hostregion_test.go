@@ -104,9 +104,9 @@ func TestEngineKilledDuringRegionCopy(t *testing.T) {
 			t.Errorf("the node has %d descriptors of the engine's memory, want 1", countRegionFDs(t))
 		}
 
-		before := n.Metrics().Hierarchy.CommittedPages
+		before := n.Metrics().Hierarchy.CommittedBlocks
 		testutil.Eventually(t, "the node copies pages from the region",
-			func() bool { return n.Metrics().Hierarchy.CommittedPages > before })
+			func() bool { return n.Metrics().Hierarchy.CommittedBlocks > before })
 		c.signal(t, syscall.SIGKILL)
 		testutil.Eventually(t, "all resources are released", func() bool {
 			m := n.Metrics()

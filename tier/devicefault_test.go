@@ -88,7 +88,7 @@ func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 		pinned := cache.fetchToHBM(hashes)
 		defer pinned.Release()
 
-		// While Block verifies part 0 in HBM, an engine reports part 1 as corrupt.
+		// While Block verifies part 0 in HBM, another caller finds part 1 corrupt.
 		device.onLoad = func() {
 			device.onLoad = nil
 			pinned.Damaged(0, 1)

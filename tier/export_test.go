@@ -355,3 +355,11 @@ func (h *Hierarchy) HeldBlocks() (count int) {
 	}
 	return count
 }
+
+// Damaged discards a pinned page, as a failed verification does.
+func (pinned *PinnedPages) Damaged(row, column int) {
+	h := pinned.h
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.catalog.discardPage(pinned.level, h.catalog.index.at(pinned.ids[row]), pinned.Parts.PartAt(column))
+}

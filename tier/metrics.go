@@ -37,9 +37,7 @@ type Metrics struct {
 	// Writes.
 	ExpiredReservations int64 // reservations that reached their deadline
 	CommittedBlocks     int64
-	CommittedPages      int64
 	CommittedBytes      int64
-	DuplicateBlocks     int64 // blocks committed again with the same bytes
 	DivergentBlocks     int64 // blocks committed again with different bytes
 	NotDurableBlocks    int64 // durable commits that did not reach the disk
 	IncompleteBlocks    int64 // dropped because parts did not arrive in time

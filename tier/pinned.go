@@ -52,11 +52,6 @@ func (pinned *PinnedPages) Page(row, column int) []byte {
 	return pinned.level.arena.Bytes(pinned.refs[i], pinned.Slots[i].Bytes)
 }
 
-// Ref returns a page's ref in the target tier, or 0. It is valid until Release.
-func (pinned *PinnedPages) Ref(row, column int) storage.Ref {
-	return pinned.refs[row*pinned.Columns+column]
-}
-
 // Intact reports whether no slot has been reused since Fetch. Call it before Release.
 func (pinned *PinnedPages) Intact() bool {
 	for i, r := range pinned.refs {
@@ -111,26 +106,4 @@ func (pinned *PinnedPages) MarkRevoked() {
 			h.mu.maybeYield(lookupCost)
 		}
 	}
-}
-
-// Damaged handles an engine's report that it received a corrupt page. If the cached copy is itself
-// corrupt, Damaged drops it and returns true. An HBM copy is assumed to be corrupt. A RAM copy is
-// verified first, since the transfer may have corrupted the page. Call it before Release.
-func (pinned *PinnedPages) Damaged(row, column int) bool {
-	sum := pinned.Slots[row*pinned.Columns+column].Checksum
-	if pinned.level.kind == paging.TierRAM && paging.Checksum(pinned.Page(row, column)) == sum {
-		return false
-	}
-
-	// Hide the page from new readers.
-	h := pinned.h
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	if b := h.catalog.index.at(pinned.ids[row]); !b.has(dropped) {
-		h.metrics.CorruptPages++
-		h.metrics.DroppedCopies++
-		h.catalog.discardPage(pinned.level, b, pinned.Parts.PartAt(column))
-	}
-	return true
 }

@@ -244,7 +244,7 @@ func (s *rawBench) report(b *testing.B) {
 	b.ReportMetric(rate("tier-write")/rate("raw-write"), "write-ratio")
 	b.ReportMetric(rate("tier-read")/rate("raw-read"), "read-ratio")
 	m := s.tr.Metrics()
-	b.ReportMetric(m.WriteAmplification(), "write-amp")
+	b.ReportMetric(float64(m.WrittenBytes+m.IndexBytes)/float64(m.StoredBytes), "write-amp")
 	b.ReportMetric(float64(m.GroupCommitPages)/float64(m.GroupCommits), "pages/group")
 	b.ReportMetric(0, "ns/op")
 }

@@ -276,7 +276,6 @@ func (t *Tier) syncSegments(runs []*run) []*run {
 			continue
 		}
 		synced[r.seg] = true
-		t.counters.segmentSyncs.Add(1)
 		syncs.Go(func() error {
 			if err := r.seg.file.Sync(); err != nil {
 				t.counters.writeErrors.Add(1)

@@ -182,7 +182,6 @@ func (t *Tier) awaitRead(ctx context.Context, rd *read) error {
 	case <-rd.done:
 		return nil
 	case <-ctx.Done():
-		t.counters.abandonedReads.Add(1)
 		return paging.WithPendingIO(fmt.Errorf("read: %w: %w", context.Cause(ctx), paging.ErrExpired), rd.done)
 	case <-t.closing:
 		return paging.WithPendingIO(paging.ErrClosed, rd.done)

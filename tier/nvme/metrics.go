@@ -17,8 +17,6 @@ type Metrics struct {
 	Reads            int64 // reads of segments; one may cover several pages
 	GroupCommits     int64 // group commits
 	GroupCommitPages int64 // pages in those commits
-	SegmentSyncs     int64
-	IndexSyncs       int64
 
 	WriteTime Latency // segment writes, including pacing
 	ReadTime  Latency // loads, including queueing but not verification
@@ -28,12 +26,9 @@ type Metrics struct {
 	GrowErrors      int64 // segments that could not be added
 	CorruptPages    int64 // checksum failures, including WrongPages
 	WrongPages      int64 // slots that held the bytes of another page
-	IndexCorrupt    int64 // corruptions reported by Pebble
-	AbandonedReads  int64 // reads that outlived their Load
 	HungReads       int64 // gauge
 	HungWrites      int64 // gauge
 	Uncommitted     int64 // gauge: writes that are waiting for a group commit
-	WritesDelayed   int64 // writes delayed by reads
 	UnalignedReads  int64 // pages that needed a bounce buffer
 	UnalignedWrites int64
 	Bypasses        int64
@@ -41,15 +36,6 @@ type Metrics struct {
 	SegmentsAdded   int64
 	SegmentsRemoved int64
 	RecordsDropped  int64 // corrupt or orphaned records found by Recover
-	Recovered       int64 // pages found by Recover
-}
-
-// WriteAmplification returns the bytes written per page byte stored. It is 0 if nothing was stored.
-func (m Metrics) WriteAmplification() float64 {
-	if m.StoredBytes == 0 {
-		return 0
-	}
-	return float64(m.WrittenBytes+m.IndexBytes) / float64(m.StoredBytes)
 }
 
 // IO returns the driver-independent subset of Metrics.
@@ -109,23 +95,18 @@ func (l *latency) load() Latency {
 
 // counters holds the live values behind Metrics.
 type counters struct {
-	storedBytes, writeBytes, readBytes                        atomic.Int64
-	writes, reads, groups, groupPages, segmentSyncs           atomic.Int64
-	readErrors, writeErrors, growErrors                       atomic.Int64
-	corrupt, wrongPages                                       atomic.Int64
-	abandonedReads, hungReads, hungWrites, bypasses           atomic.Int64
-	segmentsAdded, segmentsRemoved, recordsDropped, recovered atomic.Int64
-	writeTime, readTime                                       latency
+	storedBytes, writeBytes, readBytes             atomic.Int64
+	writes, reads, groups, groupPages              atomic.Int64
+	readErrors, writeErrors, growErrors            atomic.Int64
+	corrupt, wrongPages                            atomic.Int64
+	hungReads, hungWrites, bypasses                atomic.Int64
+	segmentsAdded, segmentsRemoved, recordsDropped atomic.Int64
+	writeTime, readTime                            latency
 }
 
 // Metrics returns the current values. It also works after Close.
 func (t *Tier) Metrics() Metrics {
 	c := &t.counters
-	indexCounts := &t.index.Counts
-	t.pacer.mu.Lock()
-	delayedWrites := t.pacer.delayedWrites
-	t.pacer.mu.Unlock()
-
 	t.queue.mu.Lock()
 	uncommitted := len(t.queue.runs)
 	t.queue.mu.Unlock()
@@ -133,14 +114,12 @@ func (t *Tier) Metrics() Metrics {
 	return Metrics{
 		StoredBytes:      c.storedBytes.Load(),
 		WrittenBytes:     c.writeBytes.Load(),
-		IndexBytes:       indexCounts.WrittenBytes.Load(),
+		IndexBytes:       t.index.Counts.WrittenBytes.Load(),
 		ReadBytes:        c.readBytes.Load(),
 		Writes:           c.writes.Load(),
 		Reads:            c.reads.Load(),
 		GroupCommits:     c.groups.Load(),
 		GroupCommitPages: c.groupPages.Load(),
-		SegmentSyncs:     c.segmentSyncs.Load(),
-		IndexSyncs:       indexCounts.Syncs.Load(),
 		WriteTime:        c.writeTime.load(),
 		ReadTime:         c.readTime.load(),
 		ReadErrors:       c.readErrors.Load(),
@@ -148,18 +127,14 @@ func (t *Tier) Metrics() Metrics {
 		GrowErrors:       c.growErrors.Load(),
 		CorruptPages:     c.corrupt.Load(),
 		WrongPages:       c.wrongPages.Load(),
-		IndexCorrupt:     indexCounts.Corrupt.Load(),
-		AbandonedReads:   c.abandonedReads.Load(),
 		HungReads:        c.hungReads.Load(),
 		HungWrites:       c.hungWrites.Load(),
 		Uncommitted:      int64(uncommitted),
-		WritesDelayed:    delayedWrites,
 		UnalignedReads:   t.bounceBuffers.reads.Load(),
 		UnalignedWrites:  t.bounceBuffers.writes.Load(),
 		Bypasses:         c.bypasses.Load(),
 		SegmentsAdded:    c.segmentsAdded.Load(),
 		SegmentsRemoved:  c.segmentsRemoved.Load(),
 		RecordsDropped:   c.recordsDropped.Load(),
-		Recovered:        c.recovered.Load(),
 	}
 }

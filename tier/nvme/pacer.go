@@ -24,16 +24,15 @@ type pacer struct {
 	depth          int   // maximum number of concurrent writes
 	bytesPerSecond int64 // 0 means unlimited
 
-	mu            sync.Mutex
-	cond          sync.Cond               // L is mu
-	reads         int                     // pending reads
-	hungReads     int                     // hung reads, which do not throttle writes
-	writes        int                     // running writes
-	bytes         int64                   // total size of the running writes
-	bucket        tokenbucket.TokenBucket // in bytes, without burst
-	delayedWrites int64                   // writes delayed by reads
-	closed        bool
-	done          chan struct{} // closed by close to interrupt sleeps
+	mu        sync.Mutex
+	cond      sync.Cond               // L is mu
+	reads     int                     // pending reads
+	hungReads int                     // hung reads, which do not throttle writes
+	writes    int                     // running writes
+	bytes     int64                   // total size of the running writes
+	bucket    tokenbucket.TokenBucket // in bytes, without burst
+	closed    bool
+	done      chan struct{} // closed by close to interrupt sleeps
 }
 
 func newPacer(depth int, bytesPerSecond int64) *pacer {
@@ -71,12 +70,7 @@ func (p *pacer) setHung(reads int) {
 // beginWrite waits until a write of n bytes may start. It returns false after close.
 func (p *pacer) beginWrite(n int64) bool {
 	p.mu.Lock()
-	delayCounted := false
 	for !p.closed && !p.canWriteLocked(n) {
-		if p.reads > p.hungReads && !delayCounted {
-			delayCounted = true
-			p.delayedWrites++
-		}
 		p.cond.Wait()
 	}
 

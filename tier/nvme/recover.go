@@ -159,7 +159,6 @@ func (r *recovery) restoreRecord(key, value []byte) {
 		s.owner = owner
 	}
 	t.mu.Unlock()
-	t.counters.recovered.Add(1)
 }
 
 // restoreSlot makes a record's page loadable and returns its namespace.

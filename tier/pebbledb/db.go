@@ -39,7 +39,6 @@ const defaultHeadroomBytes = 4 * memtableBytes
 // Counts holds counters since Open.
 type Counts struct {
 	WrittenBytes atomic.Int64
-	Syncs        atomic.Int64
 	Corrupt      atomic.Int64 // corruptions that Pebble reported
 }
 

@@ -21,7 +21,7 @@ import (
 //     instead;
 //   - fence an abandoned instance, that is, block its writes forever, before another instance
 //     opens the same files;
-//   - count writes and syncs.
+//   - count the bytes written.
 //
 // It disables Pebble's own lock file, because the caller holds an enclosing lock.
 type guardFS struct {
@@ -289,7 +289,6 @@ func (f *guardFile) sync(op func() error) error {
 	if f.fs.isFenced() {
 		blockForever()
 	}
-	f.fs.counts.Syncs.Add(1)
 	return f.abandonOnError(op())
 }
 

@@ -108,9 +108,6 @@ type Meter struct {
 	recoveredAt  time.Time
 }
 
-// State returns the verdict of the latest Judge.
-func (m *Meter) State() State { return m.state }
-
 // Excluded reports whether the source must not be used.
 func (m *Meter) Excluded() bool { return m.state == Degraded || m.state == Stalled }
 

@@ -69,7 +69,7 @@ func (s *simulation) run(d time.Duration) (states []State) {
 	}
 
 	for _, m := range meters {
-		states = append(states, m.State())
+		states = append(states, m.state)
 	}
 	return states
 }
@@ -146,13 +146,13 @@ func TestPauseOfTheProcessIsNotBlamedOnASource(t *testing.T) {
 	paused, other := new(Meter), new(Meter)
 	paused.Start(now)
 	Judge(now.Add(time.Minute), []*Meter{paused, other})
-	stateInPause := paused.State()
+	stateInPause := paused.state
 
 	end := now.Add(time.Minute)
 	paused.Finish(Read{Start: now, End: end, Bytes: 64 * kib})
 	other.Finish(Read{Start: end.Add(-time.Millisecond), End: end, Bytes: mib})
 	Judge(end, []*Meter{paused, other})
-	if stateInPause != Healthy || paused.State() != Healthy {
-		t.Errorf("got %v and then %v, want healthy", stateInPause, paused.State())
+	if stateInPause != Healthy || paused.state != Healthy {
+		t.Errorf("got %v and then %v, want healthy", stateInPause, paused.state)
 	}
 }

@@ -29,16 +29,6 @@ func (l *Latency) Add(d time.Duration) {
 	_ = l.hist.RecordValue(int64(min(max(d, 1), maxLatency)))
 }
 
-// Count returns the number of samples.
-func (l *Latency) Count() int64 {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.hist == nil {
-		return 0
-	}
-	return l.hist.TotalCount()
-}
-
 // Quantiles returns the quantiles in microseconds, or zeros if there are no samples.
 func (l *Latency) Quantiles() Quantiles {
 	l.mu.Lock()

@@ -29,12 +29,14 @@ func TestLatencyBounds(t *testing.T) {
 	var latency Latency
 	latency.Add(-time.Second)
 	latency.Add(time.Hour)
-	if q := latency.Quantiles(); latency.Count() != 2 || q.Max < float64(maxLatency.Microseconds())*.99 {
-		t.Errorf("got %d samples with %v, want 2 with the maximum clamped to maxLatency", latency.Count(), q)
+	if q := latency.Quantiles(); latency.hist.TotalCount() != 2 ||
+		q.Max < float64(maxLatency.Microseconds())*.99 {
+		t.Errorf("got %d samples with %v, want 2 with the maximum clamped to maxLatency",
+			latency.hist.TotalCount(), q)
 	}
 	latency.Reset()
-	if latency.Count() != 0 {
-		t.Errorf("count %d after Reset, want 0", latency.Count())
+	if latency.hist != nil {
+		t.Errorf("count %d after Reset, want 0", latency.hist.TotalCount())
 	}
 }
 
@@ -51,7 +53,7 @@ func TestLatencyConcurrentUse(t *testing.T) {
 	}
 
 	wg.Wait()
-	if latency.Count() != 4000 {
-		t.Errorf("count %d, want 4000", latency.Count())
+	if latency.hist.TotalCount() != 4000 {
+		t.Errorf("count %d, want 4000", latency.hist.TotalCount())
 	}
 }

@@ -77,9 +77,6 @@ func (s *Set) largestTenant(members *rankHeap) *rankHeap {
 	return members
 }
 
-// Len returns the number of members.
-func (s *Set) Len() int { return len(s.index) }
-
 // Cost returns the total cost of the members.
 func (s *Set) Cost() int64 { return s.cost }
 

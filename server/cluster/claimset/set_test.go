@@ -38,7 +38,7 @@ func TestColdestMembersAreReleased(t *testing.T) {
 
 	s.Remove(ids.BlockKey{'a'})
 	s.SetLimit(0)
-	if released != "ah" || s.Cost() != 0 || s.Len() != 0 {
+	if released != "ah" || s.Cost() != 0 || len(s.index) != 0 {
 		t.Errorf("released %q, leaving a cost of %d; want the removed member, then the other", released, s.Cost())
 	}
 }

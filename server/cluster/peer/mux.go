@@ -130,7 +130,6 @@ type Mux struct {
 	processID ids.NodeID     // random; distinguishes processes that share a node ID
 	listeners []net.Listener // the one for MuxConfig.Listen first
 	links     []string       // see Links
-	tcp       *TCP           // nil if the caller supplied a Network
 	ctx       context.Context
 	cancel    context.CancelFunc
 	running   sync.WaitGroup
@@ -141,7 +140,6 @@ type Mux struct {
 	afterDiscovery atomic.Pointer[func(*Conn)] // see AfterDiscovery
 
 	accepted    atomic.Int64
-	dialed      atomic.Int64
 	dialsFailed atomic.Int64
 	refused     [numRefusals]atomic.Int64
 
@@ -185,8 +183,7 @@ func OpenMux(cfg MuxConfig) (*Mux, error) {
 
 	// Without TLS, only loopback addresses may be dialed unless the operator allows otherwise.
 	if m.cfg.Network == nil {
-		m.tcp = &TCP{allowRemote: cfg.TLS != nil || cfg.Insecure}
-		m.cfg.Network = m.tcp
+		m.cfg.Network = &TCP{allowRemote: cfg.TLS != nil || cfg.Insecure}
 	}
 
 	m.ctx, m.cancel = context.WithCancel(context.Background())
@@ -343,7 +340,6 @@ func (m *Mux) DialAddress(ctx context.Context, node ids.NodeID, address string, 
 
 	conn, err := m.connect(ctx, address, node, kind)
 	if err == nil {
-		m.dialed.Add(1)
 		return conn, nil
 	}
 
@@ -578,28 +574,19 @@ type MuxMetrics struct {
 	Conns       int64            // open incoming connections
 	Accepted    int64            // successful incoming handshakes
 	Refused     map[string]int64 // rejected connections for every Refusal, including zero counts
-	Dialed      int64            // successful outgoing connections
 	DialsFailed int64
-	// Sockets on which setting the congestion control algorithm succeeded and failed.
-	CongestionSet, CongestionSetFailed int64
 }
 
 // Metrics returns a snapshot of the counters.
 func (m *Mux) Metrics() MuxMetrics {
 	out := MuxMetrics{
 		Accepted:    m.accepted.Load(),
-		Dialed:      m.dialed.Load(),
 		DialsFailed: m.dialsFailed.Load(),
 		Refused:     map[string]int64{},
 	}
 
 	for r := NotRefused + 1; r < numRefusals; r++ {
 		out.Refused[r.String()] = m.refused[r].Load()
-	}
-
-	if m.tcp != nil {
-		out.CongestionSet = m.tcp.congestionSet.Load()
-		out.CongestionSetFailed = m.tcp.congestionSetFailed.Load()
 	}
 
 	m.mu.Lock()

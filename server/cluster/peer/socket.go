@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"net"
-	"sync/atomic"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -27,9 +26,7 @@ const congestionControl = "cubic"
 
 // TCP is the production Network. The zero value allows only loopback addresses.
 type TCP struct {
-	allowRemote         bool         // allow non-loopback addresses
-	congestionSet       atomic.Int64 // sockets that use congestionControl
-	congestionSetFailed atomic.Int64 // sockets on which setting it failed
+	allowRemote bool // allow non-loopback addresses
 }
 
 // Listen implements Network.
@@ -54,10 +51,6 @@ func (n *TCP) configureSocket(_, address string, c syscall.RawConn) error {
 	return c.Control(func(fd uintptr) {
 		// This needs CAP_NET_ADMIN unless the system allows the algorithm. The socket works either
 		// way.
-		if unix.SetsockoptString(int(fd), unix.IPPROTO_TCP, unix.TCP_CONGESTION, congestionControl) == nil {
-			n.congestionSet.Add(1)
-		} else {
-			n.congestionSetFailed.Add(1)
-		}
+		_ = unix.SetsockoptString(int(fd), unix.IPPROTO_TCP, unix.TCP_CONGESTION, congestionControl)
 	})
 }

@@ -21,10 +21,8 @@ type counters struct {
 
 	pagesSent         atomic.Int64
 	bytesSent         atomic.Int64
-	pagesMissing      atomic.Int64
 	pagesLoaded       atomic.Int64
 	bytesLoaded       atomic.Int64
-	loadsFailed       atomic.Int64
 	corruptionReports atomic.Int64
 	backlog           atomic.Int64 // page bytes of open incoming requests
 
@@ -36,10 +34,9 @@ type counters struct {
 // recordOutcome counts a finished page. The reason is ReasonNone for a page that arrived.
 func (c *counters) recordOutcome(reason paging.Reason) { c.outcomes[reason].Add(1) }
 
-// recordLoad counts a disk read on behalf of a peer.
+// recordLoad counts a successful disk read on behalf of a peer.
 func (c *counters) recordLoad(bytes int64, err error) {
 	if err != nil {
-		c.loadsFailed.Add(1)
 		return
 	}
 	c.pagesLoaded.Add(1)
@@ -78,10 +75,8 @@ type Metrics struct {
 	// Serving.
 	PagesSent         int64 // complete pages
 	BytesSent         int64 // including partial pages
-	PagesMissing      int64 // requested but absent or unreadable
 	PagesLoaded       int64 // read from disk for peers
 	BytesLoaded       int64
-	LoadsFailed       int64
 	CorruptionReports int64 // sent pages that failed their checksum at the receiver
 	BacklogBytes      int64 // page bytes of open requests
 	PinnedBytes       int64 // bytes in RAM of admitted requests
@@ -108,10 +103,8 @@ func (t *Transport) Metrics() Metrics {
 		RDMAFailures:       counters.rdmaFailures.Load(),
 		PagesSent:          counters.pagesSent.Load(),
 		BytesSent:          counters.bytesSent.Load(),
-		PagesMissing:       counters.pagesMissing.Load(),
 		PagesLoaded:        counters.pagesLoaded.Load(),
 		BytesLoaded:        counters.bytesLoaded.Load(),
-		LoadsFailed:        counters.loadsFailed.Load(),
 		CorruptionReports:  counters.corruptionReports.Load(),
 		BacklogBytes:       counters.backlog.Load(),
 		PinnedBytes:        t.serveBudget.inUse(),

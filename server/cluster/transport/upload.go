@@ -392,7 +392,6 @@ func (u *upload) pinPages(s *servedRequest) {
 	s.budgetBytes = u.t.serveBudget.capToLimit(bytesInRAM)
 	u.t.serveBudget.release(u.t.serveBudget.capToLimit(s.req.bytes) - s.budgetBytes)
 
-	u.t.metrics.pagesMissing.Add(int64(len(s.missing) / 8))
 	if len(toLoad) > 0 {
 		u.startLoads(s, toLoad)
 	}
@@ -523,7 +522,6 @@ func (u *upload) selectNextPage(s *servedRequest) {
 	case loaded && p.err != nil:
 		// A failed load turns into a missing page, and the rest of the request continues.
 		s.missing = appendMissing(s.missing, missingPage{p.index, reasonOf(p.err)})
-		u.t.metrics.pagesMissing.Add(1)
 	case loaded:
 		s.current = p.outgoingPage
 		s.sending = true

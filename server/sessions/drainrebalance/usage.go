@@ -427,7 +427,6 @@ func (r *Runner) gatherSessions(
 			ID:       ids.SessionID(rec.GetSession()),
 			Owner:    owner,
 			Epoch:    ids.Epoch(rec.GetEpoch()),
-			Tokens:   int64(rec.GetChain().GetTokens()),
 			Idle:     time.Duration(max(0, now-rec.GetUsedUnixMs())) * time.Millisecond,
 			Priority: int(rec.GetRetention().GetPriority()),
 			Mirrored: rec.GetMirror(),

@@ -18,9 +18,6 @@ type Plan struct {
 	ExpectedDuration time.Duration
 }
 
-// Empty reports whether there is nothing to do.
-func (p *Plan) Empty() bool { return len(p.Migrations) == 0 }
-
 // Migration is the migration of one session.
 type Migration struct {
 	Session  ids.SessionID

@@ -137,12 +137,12 @@ func TestRandomRebalance(t *testing.T) {
 		if gotWorse && len(usage.Shared) == 0 {
 			t.Errorf("seed %d: the highest load rose from %.2f to %.2f", seed, before, highestAfter)
 		}
-		if followUp, _ := PlanRebalance(after, options); !followUp.Empty() {
+		if followUp, _ := PlanRebalance(after, options); len(followUp.Migrations) > 0 {
 			t.Fatalf("seed %d: a plan of %d moves is followed by one of %d: %s",
 				seed, len(plan.Migrations), len(followUp.Migrations), formatPlan(followUp))
 		}
 
-		if !plan.Empty() {
+		if len(plan.Migrations) > 0 {
 			plans++
 			moves += len(plan.Migrations)
 			checkNoMoveBack(t, r, seed, after, plan, options)
@@ -281,7 +281,7 @@ func BenchmarkPlan(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
 			plan, err := PlanRebalance(usage, opts)
-			if err != nil || plan.Empty() {
+			if err != nil || len(plan.Migrations) == 0 {
 				b.Fatal(err)
 			}
 			b.ReportMetric(float64(len(plan.Migrations)), "moves")
@@ -293,7 +293,7 @@ func BenchmarkPlan(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
 			plan, err := PlanDrain(usage, usage.Nodes[0].ID, opts)
-			if err != nil || plan.Empty() {
+			if err != nil || len(plan.Migrations) == 0 {
 				b.Fatal(err)
 			}
 			b.ReportMetric(float64(len(plan.Migrations)), "moves")
@@ -309,7 +309,7 @@ func BenchmarkPlanScaling(b *testing.B) {
 	small, large := largeClusterUsage(nodes, 20_000), largeClusterUsage(nodes, 200_000)
 	timePlan := func(usage *Usage) time.Duration {
 		start := time.Now()
-		if plan, err := PlanRebalance(usage, Options{}); err != nil || plan.Empty() {
+		if plan, err := PlanRebalance(usage, Options{}); err != nil || len(plan.Migrations) == 0 {
 			b.Fatalf("got an empty plan or an error: %v", err)
 		}
 		return time.Since(start)

@@ -60,9 +60,8 @@ type SessionUsage struct {
 	ID       ids.SessionID
 	Owner    ids.NodeID
 	Epoch    ids.Epoch
-	Bytes    TierBytes // unshared blocks
-	Shared   []int32   // indexes into Usage.Shared
-	Tokens   int64
+	Bytes    TierBytes     // unshared blocks
+	Shared   []int32       // indexes into Usage.Shared
 	Idle     time.Duration // since it was used
 	Priority int           // 0 to 100
 	Mirrored bool

@@ -2,8 +2,10 @@ package state
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"encoding/binary"
 	"errors"
+	"io"
 	"math/rand/v2"
 	"testing"
 
@@ -462,4 +464,18 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 	if again, other := announce("hostile", admitted), announce("other", 0); again != OK || other != OK {
 		t.Errorf("after a removal: %v; another tenant: %v; want OK for both", again, other)
 	}
+}
+
+// Hash returns a hash of the whole state, for comparing replicas. It is as expensive as writing a
+// snapshot.
+func (s *State) Hash() [sha256.Size]byte {
+	w := &recordWriter{w: io.Discard, hash: sha256.New()}
+	snap := s.Snapshot()
+	defer snap.Close()
+	for record := range snap.records() {
+		if err := w.write(record); err != nil {
+			panic(err) // unreachable: encoding cannot fail
+		}
+	}
+	return [sha256.Size]byte(w.hash.Sum(nil))
 }
