@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import huggingface_hub
+import torch
 import transformers
 from huggingface_hub.errors import LocalEntryNotFoundError
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
@@ -88,12 +89,25 @@ def _download(local_files_only: bool) -> str:
 
 def save_random_model(directory: Path) -> None:
     """Write a checkpoint with deterministic random weights and a byte-level tokenizer."""
-    from kvtier.bench.transformers_model import small_model
-
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     tokenizer = Tokenizer(models.BPE({letter: i for i, letter in enumerate(alphabet)}, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
     template = "{% for message in messages %}{{ message.content }}{% endfor %}"
     transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, chat_template=template).save_pretrained(directory)
-    small_model(vocab_size=256, num_hidden_layers=4, bos_token_id=None, eos_token_id=None).save_pretrained(directory)
+
+    config = transformers.LlamaConfig(
+        vocab_size=256,
+        hidden_size=512,
+        intermediate_size=1408,
+        num_hidden_layers=4,
+        num_attention_heads=8,
+        num_key_value_heads=2,
+        head_dim=64,
+        max_position_embeddings=16384,
+        initializer_range=0.2,
+        bos_token_id=None,
+        eos_token_id=None,
+    )
+    torch.manual_seed(0)
+    transformers.LlamaForCausalLM(config).save_pretrained(directory)

@@ -1,4 +1,4 @@
-"""Runs the examples and the benchmark as subprocesses, the way a new user would."""
+"""Runs the examples as subprocesses, the way a new user would."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ def node() -> Iterator[Node]:
     factory.close()
 
 
-def run_script(args: list[str], exit_codes: tuple[int, ...] = (0,), **settings: str) -> str:
+def run_script(args: list[str], **settings: str) -> str:
     """Run Python with args and extra environment variables, and return its standard output."""
     env = {**os.environ, "VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", **settings}
     result = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=1200, env=env)
-    assert result.returncode in exit_codes, result.stdout[-3000:] + result.stderr[-6000:]
+    assert result.returncode == 0, result.stdout[-3000:] + result.stderr[-6000:]
     return result.stdout
 
 
@@ -161,14 +161,6 @@ def test_demos_hit_every_prefix(script: str) -> None:
     """The demos exit with 1 on a wrong token or a missing prefix."""
     output = run_script([str(EXAMPLES / script), f"--kvtier={BINARY}", "--tokens=256", "--rounds=1"])
     assert len(re.findall(r"^warm, .* 256 .* yes$", output, re.MULTILINE)) == 3, output
-
-
-def test_bench_runs_every_measurement() -> None:
-    """The benchmark verifies its own pages. Exit code 1 (target missed) is expected on a busy machine."""
-    output = run_script(["-m", "kvtier.bench", f"--kvtier={BINARY}", "--rounds=20", "--tokens=256"], exit_codes=(0, 1))
-    assert "not measured" not in output
-    for label in ("fetch of 64 local pages", "store, 128 pages", "store, 128 host", "prefix of 256", "vLLM miss TTFT"):
-        assert re.search(rf"^{label}.* \d", output, re.MULTILINE), output
 
 
 @pytest.fixture

@@ -25,7 +25,6 @@ from conftest import (
 
 import kvtier
 from kvtier import check
-from kvtier.bench import runner
 
 
 def test_restart_serves_from_nvme_and_keeps_old_views(nodes: Nodes) -> None:
@@ -237,15 +236,6 @@ def test_check_reports_node_failure(
     monkeypatch.setattr(kvtier.Client, "fetch", kill_node_and_fetch)
     assert check.main(["--socket", node.socket]) == 1
     assert "FAIL  fetch" in capsys.readouterr().out
-
-
-def test_bench_reports_missing_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(SystemExit, match="--kvtier"):
-        runner.main(["--kvtier", str(tmp_path / "kvtier")])
-    real_wait_ready = kvtier.Client.wait_ready
-    monkeypatch.setattr(kvtier.Client, "wait_ready", lambda self, timeout: real_wait_ready(self, 0))
-    with pytest.raises(SystemExit, match="kvtier serve"):
-        runner.main(["--socket", str(tmp_path / "none")])
 
 
 def test_remote_client_detects_node_exit(nodes: Nodes) -> None:

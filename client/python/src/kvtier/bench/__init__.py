@@ -1,1 +1,0 @@
-"""Benchmarks of the Python client. Run them with `python -m kvtier.bench`."""
