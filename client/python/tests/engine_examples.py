@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import torch
 import transformers
-from conftest import BINARY, ROOT, Node, Nodes
+from launcher import BINARY, ROOT, Node, Nodes
 
 EXAMPLES = ROOT / "examples"
 sys.path.insert(0, str(EXAMPLES))

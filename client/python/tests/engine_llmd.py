@@ -17,7 +17,8 @@ from typing import Any
 
 import pytest
 import yaml
-from conftest import BINARY, ROOT, eventually
+from conftest import eventually
+from launcher import BINARY, ROOT
 
 sys.path.insert(0, str(ROOT / "examples"))
 

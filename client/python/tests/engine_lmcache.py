@@ -15,7 +15,8 @@ from typing import Any
 
 import pytest
 import torch
-from conftest import Node, Nodes, chain, chain_lengths, eventually, token_counts
+from conftest import chain, chain_lengths, eventually, token_counts
+from launcher import Node, Nodes
 from lmcache.integration.vllm.lmcache_mp_connector import _DCP_LAYOUT_NAMESPACE
 from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, ObjectKey, PrefetchTaskSpec
 from lmcache.v1.distributed.config import (

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import huggingface_hub
 import pytest
-from conftest import Node, eventually
+from conftest import eventually
 from engine_vllm_serve import NamedServer
 from engine_vllm_serve_weights import LORA_FLAGS, load_adapter, reload_weights, write_adapter, write_next_checkpoint
+from launcher import Node
 from servers import (
     BLOCK_TOKENS,
     CACHED_TOKENS,

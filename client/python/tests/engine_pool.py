@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from conftest import Nodes, chain, local_client
+from conftest import chain, local_client
+from launcher import Nodes
 
 import kvtier
 

@@ -12,9 +12,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, eventually
+from conftest import eventually
 from engine_sglang_serve import CPU_FLAGS
 from engine_vllm_child import ENVIRONMENT
+from launcher import ROOT
 from servers import BLOCK_TOKENS, CACHED_TOKENS, HTTPServer, new_prompt
 
 from model import save_random_model  # isort: skip  # servers has put it on the path

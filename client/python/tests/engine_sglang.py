@@ -17,7 +17,8 @@ import psutil
 import pytest
 import sglang_cpu  # noqa: F401  # isort: split
 import torch
-from conftest import Node, Nodes, chain_lengths, eventually, token_counts
+from conftest import chain_lengths, eventually, token_counts
+from launcher import Node, Nodes
 from sglang.srt import runtime_context
 from sglang.srt.disaggregation.decode_kvcache_offload_manager import DecodeKVCacheOffloadManager
 from sglang.srt.lora.lora_registry import LoRARef

@@ -25,8 +25,9 @@ from typing import Any
 import numpy as np
 import prometheus_client
 import pytest
-from conftest import BINARY, Node, Nodes, eventually
+from conftest import eventually
 from engine_sglang_linker import engines, model, prompt  # noqa: F401
+from launcher import BINARY, Node, Nodes
 from lazy_device import ORDINAL, LazyDevice, lazy_device  # noqa: F401
 from sglang.srt.mem_cache.unified_cache import unified_cache_linker
 from sglang_ranks import PAGE, Engine, Rank

@@ -16,7 +16,8 @@ from typing import Any
 import prometheus_client
 import pytest
 import torch
-from conftest import ROOT, Node, Nodes, chain_lengths, eventually, lease_count, local_client, query_errors, token_counts
+from conftest import chain_lengths, eventually, lease_count, local_client, query_errors, token_counts
+from launcher import ROOT, Node, Nodes
 from sglang.srt import runtime_context
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.server_args import ServerArgs

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from conftest import Node
 from engine_sglang import PAGE, PAGES, backend, config, indices, keys, node, page_of, pool  # noqa: F401
+from launcher import Node
 from sglang.srt.mem_cache.device_pool_info import MambaStateBufferInfo
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer, count_pool_hits
 from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController

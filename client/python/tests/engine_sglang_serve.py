@@ -21,7 +21,8 @@ import pytest
 import safetensors.torch
 import sglang_writer
 import torch
-from conftest import ROOT, Node, eventually, local_client
+from conftest import eventually, local_client
+from launcher import ROOT, Node
 from servers import (
     BLOCK_TOKENS,
     CACHED_TOKENS,

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 import torch
-from conftest import Node, chain, local_client, remote_client
+from conftest import chain, local_client, remote_client
+from launcher import Node
 from test_client import layout_with
 
 import kvtier

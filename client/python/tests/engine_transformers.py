@@ -11,7 +11,8 @@ import engine_models as models
 import numpy as np
 import pytest
 import torch
-from conftest import Node, Nodes, eventually, local_client
+from conftest import eventually, local_client
+from launcher import Node, Nodes
 from servers import command
 from torch.utils._pytree import tree_map_only
 

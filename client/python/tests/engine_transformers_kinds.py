@@ -10,7 +10,8 @@ import engine_models as models
 import pytest
 import torch
 import transformers as hf
-from conftest import Node, local_client
+from conftest import local_client
+from launcher import Node
 
 import kvtier
 from kvtier.transformers import PrefixCache

@@ -17,7 +17,7 @@ import engine_models as models
 import numpy as np
 import pytest
 import torch
-from conftest import Node, Nodes, eventually, local_client
+from conftest import eventually, local_client
 from engine_vllm_child import (
     BLOCK,
     generate,
@@ -29,6 +29,7 @@ from engine_vllm_child import (
     step_until_idle,
     transfer_config,
 )
+from launcher import Node, Nodes
 
 import kvtier
 from kvtier.lease import Lease

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from conftest import BINARY, Node, eventually, lease_count
+from conftest import eventually, lease_count
 from engine_vllm_child import BLOCK
 from engine_vllm_scheduling import (  # noqa: F401
     MODELS,
@@ -33,6 +33,7 @@ from engine_vllm_scheduling import (  # noqa: F401
 )
 from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker
 from engine_vllm_weights import call_extension, hit
+from launcher import BINARY, Node
 from servers import metric_total
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.v1.kv_cache_interface import KVQuantMode

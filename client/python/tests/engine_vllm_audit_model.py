@@ -21,8 +21,8 @@ import numpy as np
 import pytest
 import torch
 import transformers as hf
-from conftest import Nodes
 from engine_vllm_child import BLOCK, parse_report, sampling, scheduler, start_engine, step_until_idle, transfer_config
+from launcher import Nodes
 
 from kvtier._integration import blocks
 

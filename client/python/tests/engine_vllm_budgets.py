@@ -9,10 +9,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from conftest import Node, Nodes, eventually
+from conftest import eventually
 from engine_vllm_child import transfer_config
 from engine_vllm_scheduling import MODELS, Start, node, prompt, start, weights  # noqa: F401  (fixtures)
 from engine_vllm_sim import SimulatedEngine, SimulatedWorker
+from launcher import Node, Nodes
 from test_session_tracker import CLUSTER, find_session
 from vllm.v1.kv_offload import base as offload
 from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec

@@ -15,7 +15,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from conftest import BINARY, LAYOUT, Node, Nodes, chain, eventually, local_client
+from conftest import LAYOUT, chain, eventually, local_client
+from launcher import BINARY, Node, Nodes
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
 

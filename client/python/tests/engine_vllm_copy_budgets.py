@@ -25,7 +25,8 @@ import recording_cuda  # isort: split
 import numpy as np
 import pytest
 import torch
-from conftest import LAYOUT, Node, Nodes, chain, eventually, local_client, write
+from conftest import LAYOUT, chain, eventually, local_client, write
+from launcher import Node, Nodes
 from vllm.v1 import kv_cache_interface as kv
 from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.worker.extensible_kv_cache import ExtensibleKVCache, pad_kv_cache_segments

@@ -19,7 +19,7 @@ import engine_models as models
 import msgspec
 import pytest
 import zmq
-from conftest import ROOT, Node, Nodes, eventually, local_client
+from conftest import eventually, local_client
 from engine_vllm import (
     clear_vllm_cache,
     connector_scheduler,
@@ -32,6 +32,7 @@ from engine_vllm import (
     wait_until_stored,
 )
 from engine_vllm_child import BLOCK, generate, start_engine
+from launcher import ROOT, Node, Nodes
 from vllm.config import KVEventsConfig
 from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored, KVEventBatch, ZmqEventPublisher
 

@@ -10,7 +10,7 @@ import subprocess
 from typing import Any
 
 import pytest
-from conftest import BINARY, Node, Nodes, chain, eventually, local_client
+from conftest import chain, eventually, local_client
 from engine_vllm_scheduling import (  # noqa: F401  # fixtures
     MODELS,
     Start,
@@ -23,6 +23,7 @@ from engine_vllm_scheduling import (  # noqa: F401  # fixtures
     weights,
 )
 from engine_vllm_sim import SimulatedEngine
+from launcher import BINARY, Node, Nodes
 from servers import metric_total
 from test_session_tracker import start_two_nodes
 from vllm import SamplingParams

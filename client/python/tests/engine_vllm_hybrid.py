@@ -12,11 +12,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from conftest import ROOT, Node, Nodes, eventually
+from conftest import eventually
 from engine_vllm_grants import ask, usage_of
 from engine_vllm_parallel import since_0_35, speculation, tp
 from engine_vllm_scheduling import MODELS, Start, node, pause_calls, prompt, start, weights  # noqa: F401
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError, managers
+from launcher import ROOT, Node, Nodes
 from test_session_tracker import find_session, migrate_session, start_two_nodes
 
 import kvtier

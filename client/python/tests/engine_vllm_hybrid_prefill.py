@@ -21,8 +21,8 @@ from typing import Any
 import pytest
 import torch
 import transformers as hf
-from conftest import Node, Nodes
 from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker, managers, specs
+from launcher import Node, Nodes
 from servers import metric_total
 from vllm.distributed.kv_transfer.kv_connector.v1 import simple_cpu_offload_connector
 from vllm.v1.simple_kv_offload.metadata import SimpleCPUOffloadWorkerMetadata

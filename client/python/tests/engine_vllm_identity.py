@@ -16,10 +16,10 @@ import huggingface_hub
 import prometheus_client
 import pytest
 import transformers as hf
-from conftest import Node
 from engine_vllm_parallel import CBOR, explain, layout_of, query, run_kvtier, tp
 from engine_vllm_scheduling import MODELS, Start, node, prompt, start, vllm_log, weights  # noqa: F401
 from engine_vllm_sim import SimulatedEngine, _Backend
+from launcher import Node
 from test_checkpoint import clock_tick
 from vllm.config import LoadConfig, ModelConfig
 

@@ -15,9 +15,10 @@ from pathlib import Path
 
 import huggingface_hub
 import pytest
-from conftest import LAYOUT, Node, Nodes, chain, eventually, lease_count, local_client, write
+from conftest import LAYOUT, chain, eventually, lease_count, local_client, write
 from engine_vllm_child import BLOCK, transfer_config
 from engine_vllm_serve import Server
+from launcher import Node, Nodes
 
 import kvtier
 

@@ -14,9 +14,9 @@ import pytest
 import safetensors.torch
 import torch
 import transformers as hf
-from conftest import Nodes
 from engine_vllm import prompt, save_checkpoint
 from engine_vllm_child import parse_report, run_child, transfer_config
+from launcher import Nodes
 
 SIZES = {**models.COMMON, **models.ATTENTION, "num_key_value_heads": 2}
 

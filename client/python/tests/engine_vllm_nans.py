@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from conftest import Node
 from engine_vllm_child import BLOCK
 from engine_vllm_scheduling import (  # noqa: F401
     MODELS,
@@ -24,6 +23,7 @@ from engine_vllm_scheduling import (  # noqa: F401
     weights,
 )
 from engine_vllm_sim import Layer, SimulatedEngine
+from launcher import Node
 from vllm.v1.kv_cache_interface import KVQuantMode
 
 import kvtier

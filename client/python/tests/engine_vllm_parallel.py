@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 import torch
 import transformers as hf
-from conftest import BINARY, Node, Nodes, eventually, token_counts
+from conftest import eventually, token_counts
 from engine_vllm_scheduling import MODELS, Start, node, pause_calls, prompt, start, weights  # noqa: F401
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError
+from launcher import BINARY, Node, Nodes
 from test_session_tracker import find_session, start_two_nodes
 from vllm.v1.kv_cache_interface import KVQuantMode
 

@@ -19,19 +19,10 @@ from typing import Any
 import numpy as np
 import pytest
 import transformers as hf
-from conftest import (
-    Node,
-    Nodes,
-    chain,
-    chain_lengths,
-    eventually,
-    lease_count,
-    local_client,
-    token_counts,
-    write,
-)
+from conftest import chain, chain_lengths, eventually, lease_count, local_client, token_counts, write
 from engine_vllm_child import BLOCK, transfer_config
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError
+from launcher import Node, Nodes
 from test_session_tracker import find_session, start_two_nodes
 from vllm.config import set_current_vllm_config
 from vllm.v1.attention.backends.registry import AttentionBackendEnum

@@ -21,9 +21,10 @@ import pytest
 import servers
 import torch
 import transformers as hf
-from conftest import ROOT, Node, Nodes, eventually
+from conftest import eventually
 from engine_vllm import prompt, save_checkpoint
 from engine_vllm_child import ENVIRONMENT, transfer_config
+from launcher import ROOT, Node, Nodes
 from servers import HTTPServer, metric_total
 from test_session_tracker import start_two_nodes
 

@@ -14,9 +14,10 @@ from unittest import mock
 import anthropic
 import openai
 import pytest
-from conftest import Node, eventually
+from conftest import eventually
 from engine_vllm_child import transfer_config
 from engine_vllm_serve import Server
+from launcher import Node
 from servers import metric_total
 
 from kvtier.vllm import apis, breakpoints

@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 import torch
-from conftest import Node, Nodes, eventually
+from conftest import eventually
 from engine_vllm_child import transfer_config
 from engine_vllm_serve import Server
+from launcher import Node, Nodes
 from safetensors.torch import load_file, save_file
 from servers import BLOCK_TOKENS, CACHED_TOKENS, new_prompt
 

@@ -15,7 +15,7 @@ from typing import Any
 import engine_models as models
 import msgspec
 import pytest
-from conftest import BINARY, Node, Nodes, eventually, local_client
+from conftest import eventually, local_client
 from engine_vllm import (
     NEW_TOKENS,
     clear_vllm_cache,
@@ -27,6 +27,7 @@ from engine_vllm import (
     vllm_hashes,
 )
 from engine_vllm_child import BLOCK, generate, run_child_twice, sampling, start_engine
+from launcher import BINARY, Node, Nodes
 from test_session_tracker import block_priorities, find_session, migrate_session, start_two_nodes
 from test_vllm_hints import action, envelope
 from vllm.v1.kv_hints import KvHintsEnvelope

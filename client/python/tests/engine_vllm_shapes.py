@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import ROOT, Nodes
 from engine_vllm_sim import WrongPageError
+from launcher import ROOT, Nodes
 from model_shapes import DEEPSEEK_V4, FP8, MODELS, MTP, QWEN3_5, QWEN3_DFLASH, Model
 from vllm.config import multimodal
 

@@ -7,9 +7,10 @@ import json
 from typing import Any
 
 import pytest
-from conftest import Node, Nodes, eventually
+from conftest import eventually
 from engine_vllm_scheduling import Start, node, prompt, start, vllm_log, weights  # noqa: F401
 from engine_vllm_sim import SimulatedEngine, SimulatedWorker, transfer_config
+from launcher import Node, Nodes
 from test_session_tracker import CLUSTER, start_two_nodes
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 

@@ -16,7 +16,8 @@ from typing import Any
 import conftest
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, chain_lengths, eventually, local_client
+from conftest import LAYOUT, chain_lengths, eventually, local_client
+from launcher import Node, Nodes
 from test_session_tracker import start_two_nodes
 from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.base import (

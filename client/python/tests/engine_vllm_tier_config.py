@@ -10,9 +10,9 @@ from typing import Any
 import engine_models as models
 import pytest
 import torch
-from conftest import Node, Nodes
 from engine_vllm import config_with, save_checkpoint
 from engine_vllm_child import BLOCK, ENVIRONMENT, options
+from launcher import Node, Nodes
 
 import kvtier
 

@@ -7,8 +7,9 @@ import os
 from collections.abc import Iterator
 
 import pytest
-from conftest import ROOT, Node, eventually
+from conftest import eventually
 from engine_vllm_serve import NamedServer
+from launcher import ROOT, Node
 from servers import CACHED_TOKENS, TIMEOUTS, AdapterChecks, new_prompt, offline_environment
 
 TOKEN_BYTES = 4096  # of the test model's KV cache

@@ -19,11 +19,12 @@ import numpy as np
 import pytest
 import torch
 import triton
-from conftest import ROOT, Nodes, eventually
+from conftest import eventually
 from engine_vllm_budgets import counting, fast_model, finish_saves  # noqa: F401  (fixtures)
 from engine_vllm_copy import is_growing
 from engine_vllm_scheduling import prompt, weights  # noqa: F401
 from engine_vllm_sim import Layer, SimulatedEngine
+from launcher import ROOT, Nodes
 from vllm.v1.kv_offload.cpu import spec as offloading_spec
 from vllm.v1.kv_offload.cpu.platforms import cuda as offloading_cuda
 from vllm.v1.worker.utils import allocate_kv_cache

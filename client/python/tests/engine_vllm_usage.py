@@ -6,10 +6,10 @@ import inspect
 from typing import Any
 
 import pytest
-from conftest import Node
 from engine_vllm_child import transfer_config
 from engine_vllm_scheduling import Start, node, prompt, start, weights  # noqa: F401  # fixtures
 from engine_vllm_sim import SimulatedEngine
+from launcher import Node
 from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl import connector as nixl

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from conftest import Node
 from engine_vllm_scheduling import Start, node, prompt, start, weights  # noqa: F401  (fixtures)
 from engine_vllm_sim import SimulatedEngine, SimulatedWorker
+from launcher import Node
 from lazy_device import LazyDevice, Stream, lazy_device  # noqa: F401
 
 from kvtier._integration import blocks

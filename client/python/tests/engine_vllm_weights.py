@@ -15,11 +15,12 @@ from unittest import mock
 import pytest
 import torch
 import transformers as hf
-from conftest import Node, eventually, query_errors
+from conftest import eventually, query_errors
 from engine_vllm_child import transfer_config
 from engine_vllm_parallel import CBOR, tp
 from engine_vllm_scheduling import Start, node, pause_calls, prompt, start, start_with_tier, vllm_log  # noqa: F401
 from engine_vllm_sim import MAX_ADAPTERS, SimulatedEngine, SimulatedWorker
+from launcher import Node
 from safetensors.torch import save_file
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.model_loader import DefaultModelLoader

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import BINARY, ROOT, Node, Nodes, eventually
+from conftest import eventually
+from launcher import BINARY, ROOT, Node, Nodes
 
 sys.path.insert(0, str(ROOT / "examples"))
 

@@ -19,7 +19,8 @@ from typing import Any
 import numpy as np
 import sglang_cpu  # noqa: F401  # isort: split
 import torch
-from conftest import Node, eventually
+from conftest import eventually
+from launcher import Node
 from sglang.srt import runtime_context
 from sglang.srt.configs.mamba_utils import Mamba2CacheParams, Mamba2StateShape
 from sglang.srt.managers.req import Req

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from conftest import Node
+from launcher import Node
 
 import kvtier
 from kvtier._integration.settings import CommonSettings, Options

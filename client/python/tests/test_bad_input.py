@@ -14,7 +14,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import BINARY, LAYOUT, Node, Nodes, chain, eventually, local_client, page_content, write
+from conftest import LAYOUT, chain, eventually, local_client, page_content, write
+from launcher import BINARY, Node, Nodes
 from test_session import CLUSTER
 
 import kvtier

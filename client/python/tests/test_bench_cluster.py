@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import ROOT
 from engine_vllm_child import BLOCK
+from launcher import ROOT
 
 SCRIPTS = ROOT / "bench/scripts"
 

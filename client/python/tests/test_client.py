@@ -12,8 +12,6 @@ import numpy as np
 import pytest
 from conftest import (
     LAYOUT,
-    Node,
-    Nodes,
     assert_pages,
     chain,
     eventually,
@@ -23,6 +21,7 @@ from conftest import (
     token_counts,
     write,
 )
+from launcher import Node, Nodes
 
 import kvtier
 from kvtier.types import Layout

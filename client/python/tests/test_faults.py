@@ -10,18 +10,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import (
-    LAYOUT,
-    Node,
-    Nodes,
-    assert_pages,
-    chain,
-    eventually,
-    local_client,
-    page_content,
-    remote_client,
-    write,
-)
+from conftest import LAYOUT, assert_pages, chain, eventually, local_client, page_content, remote_client, write
+from launcher import Node, Nodes
 
 import kvtier
 from kvtier import check

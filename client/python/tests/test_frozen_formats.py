@@ -14,7 +14,8 @@ from pathlib import Path
 
 import blake3
 import pytest
-from conftest import Node, local_client
+from conftest import local_client
+from launcher import Node
 from layouts_child import COMMIT
 
 import kvtier

@@ -6,7 +6,7 @@ import runpy
 from typing import Any
 
 import pytest
-from conftest import ROOT
+from launcher import ROOT
 
 judge = runpy.run_path(str(ROOT / "bench/gpucheck/contexts.py"))["judge"]
 

@@ -10,7 +10,8 @@ import threading
 from pathlib import Path
 
 import pytest
-from conftest import LAYOUT, Node, chain, eventually, local_client
+from conftest import LAYOUT, chain, eventually, local_client
+from launcher import Node
 from test_client import layout_with
 
 import kvtier

@@ -7,7 +7,8 @@ import time
 
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, assert_pages, chain, eventually, local_client, page_content, write
+from conftest import LAYOUT, assert_pages, chain, eventually, local_client, page_content, write
+from launcher import Node, Nodes
 
 import kvtier
 from kvtier.lease import LeaseState

@@ -8,7 +8,8 @@ import os
 from pathlib import Path
 
 import numpy as np
-from conftest import LAYOUT, Node, chain, eventually, local_client, page_content, remote_client, write
+from conftest import LAYOUT, chain, eventually, local_client, page_content, remote_client, write
+from launcher import Node
 
 import kvtier
 from kvtier._memory.extents import SLOT, group_by_extent

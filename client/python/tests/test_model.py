@@ -5,10 +5,11 @@ from __future__ import annotations
 import gc
 
 import numpy as np
-from conftest import LAYOUT, Nodes, chain, local_client, page_content, remote_client, write
+from conftest import LAYOUT, chain, local_client, page_content, remote_client, write
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from launcher import Nodes
 
 import kvtier
 

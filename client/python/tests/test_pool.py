@@ -14,11 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import (
-    BINARY,
     LAYOUT,
-    ROOT,
-    Node,
-    Nodes,
     assert_pages,
     chain,
     eventually,
@@ -28,6 +24,7 @@ from conftest import (
     remote_client,
     write,
 )
+from launcher import BINARY, ROOT, Node, Nodes
 
 import kvtier
 from kvtier import Tier

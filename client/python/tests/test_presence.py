@@ -11,7 +11,8 @@ from unittest import mock
 
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, chain, eventually, local_client, token_counts, write
+from conftest import LAYOUT, chain, eventually, local_client, token_counts, write
+from launcher import Node, Nodes
 from test_session_tracker import start_two_nodes
 
 import kvtier

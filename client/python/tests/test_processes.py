@@ -13,7 +13,8 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from conftest import LAYOUT, Node, Nodes, chain, eventually, local_client, write
+from conftest import LAYOUT, chain, eventually, local_client, write
+from launcher import Node, Nodes
 
 import kvtier
 

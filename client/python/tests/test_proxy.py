@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import BINARY, LAYOUT, ROOT, Node, Nodes, assert_pages, eventually, local_client, query_errors
+from conftest import LAYOUT, assert_pages, eventually, local_client, query_errors
+from launcher import BINARY, ROOT, Node, Nodes
 from test_session_tracker import Engine, migrate_session, start_mtls_nodes, start_two_nodes
 
 import kvtier

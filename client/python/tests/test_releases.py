@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, Node
+from launcher import ROOT, Node
 
 from kvtier import check
 from kvtier._integration import releases

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from conftest import LAYOUT, Nodes, assert_pages, chain, eventually, local_client, write
+from conftest import LAYOUT, assert_pages, chain, eventually, local_client, write
+from launcher import Nodes
 
 import kvtier
 

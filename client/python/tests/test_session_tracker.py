@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import BINARY, LAYOUT, Node, Nodes, chain, eventually, local_client, write
+from conftest import LAYOUT, chain, eventually, local_client, write
+from launcher import BINARY, Node, Nodes
 from test_session import CLUSTER
 
 import kvtier

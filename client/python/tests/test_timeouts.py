@@ -13,18 +13,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from conftest import (
-    LAYOUT,
-    Node,
-    Nodes,
-    chain,
-    eventually,
-    lease_count,
-    local_client,
-    page_content,
-    remote_client,
-    write,
-)
+from conftest import LAYOUT, chain, eventually, lease_count, local_client, page_content, remote_client, write
+from launcher import Node, Nodes
 from test_client import layout_with
 
 import kvtier

@@ -11,9 +11,10 @@ from collections.abc import Iterator
 
 import numpy as np
 import pytest
-from conftest import LAYOUT, ROOT
+from conftest import LAYOUT
 from hypothesis import given
 from hypothesis import strategies as st
+from launcher import ROOT
 
 import kvtier
 from kvtier import _stream, errors, hashing, types

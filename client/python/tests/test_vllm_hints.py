@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from conftest import LAYOUT, Node, Nodes, chain, local_client, write
+from conftest import LAYOUT, chain, local_client, write
+from launcher import Node, Nodes
 from test_session_tracker import block_priorities
 
 import kvtier
