@@ -9,7 +9,6 @@ import contextlib
 import json
 import subprocess
 import sys
-import tempfile
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,11 +17,12 @@ from typing import Any
 import pytest
 import yaml
 from conftest import eventually
-from launcher import BINARY, ROOT
+from launcher import BINARY, ROOT, Nodes
+from test_session import CLUSTER
 
 sys.path.insert(0, str(ROOT / "examples"))
 
-from demo import Node, wait_until
+from demo import wait_until
 from migration_demo import Engine, complete
 from model import checkpoint, long_prompt
 from proxy import accepts_connections, reserve_address
@@ -42,13 +42,14 @@ def weights() -> str:
 def engines(weights: str) -> Iterator[list[Engine]]:
     """Two nodes with a vLLM server each."""
     with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvt")))
+        nodes = stack.enter_context(contextlib.closing(Nodes()))
+        flags = CLUSTER | {"http_listen": "127.0.0.1:0", "ram": "1GiB", "nvme": "1GiB"}
+        first = nodes(name="first", bootstrap="true", **flags)
+        second = nodes(name="second", join=first.peers, **flags)
+
         started: list[Engine] = []
-        for name in ("first", "second"):
-            node = Node(str(BINARY), directory, name, join=started[0].node.peer_address if started else "")
-            stack.callback(node.stop)
-            node.start()
-            started.append(Engine(weights, node, directory / f"{name}.log"))
+        for node in (first, second):
+            started.append(Engine(weights, node, node.directory / "vllm.log"))
             stack.callback(started[-1].stop)
         wait_until("vLLM", lambda: all(engine.is_ready() for engine in started), 900)
         yield started
@@ -64,7 +65,9 @@ def run_picker(directory: Path, engines: list[Engine], *, with_filter: bool) -> 
     config = yaml.safe_load((ROOT / "deploy/llmd/config.yaml").read_text())
     plugins = {plugin["type"]: plugin for plugin in config["plugins"]}
     plugins["file-discovery"]["parameters"]["path"] = str(directory / "endpoints.yaml")
-    plugins["kvtier-filter"]["parameters"]["nodes"] = [f"http://{engine.node.http}" for engine in engines]
+    plugins["kvtier-filter"]["parameters"]["nodes"] = [
+        f"http://127.0.0.1:{engine.node.http_port}" for engine in engines
+    ]
     if not with_filter:
         config["plugins"].remove(plugins["kvtier-filter"])
         config["schedulingProfiles"][0]["plugins"].remove({"pluginRef": "kvtier-filter"})
@@ -132,7 +135,8 @@ def wait_for_route(engines: list[Engine], weights: str, session: str, want: list
     """Wait until every node's replica of the directory prefers exactly the given engines."""
 
     def route(engine: Engine) -> Any:
-        with urllib.request.urlopen(f"http://{engine.node.http}/route?model={weights}&session={session}") as response:
+        url = f"http://127.0.0.1:{engine.node.http_port}/route?model={weights}&session={session}"
+        with urllib.request.urlopen(url) as response:
             return json.load(response)["urls"]
 
     urls = sorted(f"http://{engine.address}" for engine in want)

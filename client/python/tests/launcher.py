@@ -10,17 +10,26 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[3]
 BINARY = Path(os.environ.get("KVTIER_BIN", ROOT / "bin" / "kvtier"))
 
 
-class Node:
-    """A `kvtier serve` process whose data directory survives restarts. Keywords become its flags."""
+def run_as(user: int | None) -> dict[str, Any]:
+    """Return the arguments with which `subprocess` runs a command as a user. None means the current one."""
+    return {} if user in (None, os.geteuid()) else {"user": user, "group": user, "extra_groups": []}
 
-    def __init__(self, directory: Path, **flags: str) -> None:
+
+class Node:
+    """A `kvtier serve` process whose data directory survives restarts. Other keywords become its flags."""
+
+    def __init__(self, directory: Path, *, binary: str | Path = BINARY, user: int | None = None, **flags: str) -> None:
+        self._binary = binary
+        self._run_as = run_as(user)
+        self.name = flags.get("name", "")
         self.directory = directory
-        self.socket = str(directory / "k.sock")
+        self.socket = flags.get("socket", str(directory / "k.sock"))
         self.address = ""
         self.peers = ""
         self.http_port = 0
@@ -43,12 +52,12 @@ class Node:
     def start(self) -> None:
         """Start the daemon, read its addresses from its "ready" line and wait for its disks."""
         assert self._process is None
-        args = [str(BINARY), "serve", *(f"--{k}={v}" for k, v in self.flags.items())]
+        args = [self._binary, "serve", *(f"--{k}={v}" for k, v in self.flags.items())]
         # KVTIER_* variables in the test's environment must not configure the daemon.
         env = {k: v for k, v in os.environ.items() if not k.startswith("KVTIER_")}
         with open(self.directory / "log", "a") as log:
             self._process = subprocess.Popen(
-                args, stdout=subprocess.PIPE, stderr=log, text=True, env=env, start_new_session=True
+                args, stdout=subprocess.PIPE, stderr=log, text=True, env=env, start_new_session=True, **self._run_as
             )
 
         assert self._process.stdout is not None
@@ -69,7 +78,7 @@ class Node:
 
     def _await_disks(self, env: dict[str, str]) -> None:
         """Wait until the NVMe tier has loaded its index."""
-        args = [str(BINARY), "tiers", f"--socket={self.socket}", "--output=json"]
+        args = [self._binary, "tiers", f"--socket={self.socket}", "--output=json"]
         deadline = time.monotonic() + 120
         while '"loading"' in subprocess.check_output(args, text=True, env=env, timeout=60):
             assert time.monotonic() < deadline, "the disk index did not load"
@@ -82,11 +91,11 @@ class Node:
 
     def purge(self) -> None:
         """Purge everything, and wait until that is done."""
-        subprocess.run([BINARY, "purge", "--all", "--yes", "--socket", self.socket], check=True, timeout=120)
+        subprocess.run([self._binary, "purge", "--all", "--yes", "--socket", self.socket], check=True, timeout=120)
 
     def status(self) -> str:
         """Return the output of `kvtier status`."""
-        command = [BINARY, "status", "--socket", self.socket]
+        command = [self._binary, "status", "--socket", self.socket]
         return subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
 
     def freeze(self) -> None:

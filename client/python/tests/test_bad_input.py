@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import LAYOUT, chain, eventually, local_client, page_content, write
-from launcher import BINARY, Node, Nodes
+from launcher import BINARY, Node, Nodes, run_as
 from test_session import CLUSTER
 
 import kvtier
@@ -81,7 +81,6 @@ def test_default_socket_matches_cli(
     """The client and the CLI choose the same socket for a user other than root, as does a node."""
     me = os.geteuid()
     user = me or 65534
-    run_as = {"user": user, "group": user, "extra_groups": []} if user != me else {}
     with tempfile.TemporaryDirectory(prefix="kvt", dir="/tmp") as own, contextlib.ExitStack() as cleanup:
         os.chown(own, user, -1)
         command = shutil.copy(BINARY, f"{own}/cli")  # so that the other user can execute it
@@ -95,13 +94,12 @@ def test_default_socket_matches_cli(
         want = want.format(**names)
 
         def run(*args: str) -> subprocess.CompletedProcess[str]:
-            return subprocess.run([command, *args], capture_output=True, text=True, timeout=60, **run_as)
+            return subprocess.run([command, *args], capture_output=True, text=True, timeout=60, **run_as(user))
 
         if listening:
-            flags = ["--socket", want, "--ram", "8MiB", "--nvme", "0", "--listen", "off", "--http-listen", "off"]
-            node = cleanup.enter_context(subprocess.Popen([command, "serve", *flags], **run_as))
-            cleanup.callback(node.terminate)
-            eventually("the node listens", lambda: os.path.exists(want))
+            node = Node(Path(own), binary=command, user=user, socket=want, listen="off")
+            node.start()
+            cleanup.callback(node.stop)
             assert run("status").returncode == 0
         else:
             assert f"{want}:" in run("status").stderr

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
+import contextlib
 import sys
-import tempfile
 from pathlib import Path
 
 import numpy as np
+from launcher import Nodes
 
 import kvtier
 from kvtier import check
@@ -46,22 +45,10 @@ def main(binary: str) -> None:
     installed = Path(kvtier.__file__).resolve()
     assert installed.is_relative_to(Path(sys.prefix).resolve()), f"{installed} is not the wheel of {sys.prefix}"
     assert (installed.parent / "py.typed").exists()
-    with tempfile.TemporaryDirectory(prefix="kvt") as directory:
-        socket = f"{directory}/k.sock"
-        args = [binary, "serve", f"--socket={socket}", f"--dir={directory}/data", "--nvme=0", "--ram=256MiB"]
-        args += ["--http-listen=off", "--listen=127.0.0.1:0", "--log-level=error"]
-        env = {k: v for k, v in os.environ.items() if not k.startswith("KVTIER_")}
-        with subprocess.Popen(args, stdout=subprocess.PIPE, text=True, env=env) as node:
-            try:
-                assert node.stdout is not None
-                line = node.stdout.readline()
-                assert line.startswith("ready"), f"{binary} serve did not start: {line!r}"
-                fields = dict(word.split("=", 1) for word in line.split() if "=" in word)
-                assert check.main(["--socket", socket]) == 0
-                check_clients(socket, fields["listen"])
-            finally:
-                node.terminate()
-                node.wait(60)
+    with contextlib.closing(Nodes()) as nodes:
+        node = nodes(binary=binary, listen="127.0.0.1:0")
+        assert check.main(["--socket", node.socket]) == 0
+        check_clients(node.socket, node.address)
     print(f"kvtier {installed} works with {binary}")
 
 
