@@ -120,10 +120,10 @@ func simulateClaims(workload sim.Workload, count, scale int) (stored, listed, cl
 
 	for _, s := range servers {
 		stored += s.stored.Len()
-		claims += s.claimed.Len()
 		for k := range s.stored.Anchors() {
 			if claim, _ := s.stored.Claim(k); s.claimed.Has(k) {
 				listed += claim.Run.Len()
+				claims++
 			}
 		}
 	}

@@ -93,7 +93,7 @@ func TestSetFetchToHBMLargerThanRAM(t *testing.T) {
 }
 
 // Searches for RAM are also bounded when only another tenant has evictable blocks. This holds for
-// ModeSet fetches, Pin, Demote and RequestFlush.
+// ModeSet fetches, Demote and RequestFlush.
 func TestLargeRequestOverQuota(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		arena, err := ram.Open(t.Context(),

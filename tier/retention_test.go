@@ -19,7 +19,7 @@ import (
 	"github.com/kvtier/kvtier/tier/waittime"
 )
 
-// These tests cover the calls that control how long blocks stay cached (Pin, Retain, Demote and
+// These tests cover the calls that control how long blocks stay cached (Retain, Demote and
 // Prefetch), and the lifetime of tenants' namespaces. A lease is a fetch result that has not been
 // released.
 

@@ -15,7 +15,7 @@ import (
 )
 
 // This file serves the calls for plans, and the audit log. A plan is the recorded steps and
-// progress of a drain or a rebalance. Package plans does the work.
+// progress of a drain or a rebalance. Package drainrebalance does the work.
 
 const (
 	// planPollInterval is how often DrainNode checks the progress of its plan.
