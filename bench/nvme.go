@@ -114,7 +114,10 @@ func (b *nvmeBench) newTierFixture(ctx context.Context, name string, pageBytes i
 	s.config = nvme.Config{Dir: filepath.Join(b.dir, name), BudgetBytes: budget, PreallocateBytes: budget}
 	for i := range int(bytes) / pageBytes {
 		id := paging.PageID{BlockID: paging.BlockID{Namespace: s.id, Hash: workload.TraceBlock(uint64(i))}}
-		s.pages = append(s.pages, storage.Page{ID: id, Key: paging.StorageKey(s.id, id.Hash, 0), Bytes: uint32(pageBytes)})
+		s.pages = append(
+			s.pages,
+			storage.Page{ID: id, Key: paging.StorageKey(s.id, id.Hash, 0), Bytes: uint32(pageBytes)},
+		)
 	}
 
 	s.refs = make([]storage.Ref, len(s.pages))

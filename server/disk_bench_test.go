@@ -101,7 +101,13 @@ type throttledDisk struct {
 	busyUntil time.Time
 }
 
-func (d *throttledDisk) LoadAll(ctx context.Context, pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
+func (d *throttledDisk) LoadAll(
+	ctx context.Context,
+	pages []storage.Page,
+	refs []storage.Ref,
+	dst [][]byte,
+	errs []error,
+) {
 	d.mu.Lock()
 	wait := max(time.Until(d.busyUntil), 0)
 	for _, p := range pages {

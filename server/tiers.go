@@ -160,7 +160,10 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 
 // openDevices opens the HBM tier on every device. It leaves out devices that fail, even if all do,
 // because the other tiers are still useful. Invalid settings are an error.
-func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant string)) (opened []storage.Device, _ error) {
+func (t *tierSet) openDevices(
+	ctx context.Context,
+	extentsChanged func(tenant string),
+) (opened []storage.Device, _ error) {
 	if t.cfg.HBMBytes == 0 {
 		return nil, nil
 	}

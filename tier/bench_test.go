@@ -62,7 +62,12 @@ func BenchmarkFetch64(b *testing.B) {
 func BenchmarkDeviceFetch64(b *testing.B) {
 	const blocks = 1 << 14
 	device := openDevice(b, 2*blocks*4096+4<<20)
-	cache := openCache(b, singlePartNamespace(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []storage.Device{device}})
+	cache := openCache(
+		b,
+		singlePartNamespace(4096),
+		blocks*4096*9/8+1<<20,
+		tier.Config{Devices: []storage.Device{device}},
+	)
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
 		reqs[c] = tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(c, 64), Target: paging.TierHBM}

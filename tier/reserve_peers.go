@@ -93,8 +93,9 @@ func (h *Hierarchy) offersOfSave(req *ReserveRequest, claimed []paging.PartSet) 
 		if read, _ := n.tenant.borrows.Find(policyKey(n, hash)); read.IsWanted || h.catalog.index.find(n, hash) != nil {
 			continue
 		}
-		blocks := append(offers[parts].Blocks, OfferedBlock{Hash: *hash, Idle: idle})
-		offers[parts] = Offer{Namespace: n.spec, Generation: n.generation, Parts: parts, Blocks: blocks}
+		o := Offer{Namespace: n.spec, Generation: n.generation, Parts: parts, Blocks: offers[parts].Blocks}
+		o.Blocks = append(o.Blocks, OfferedBlock{Hash: *hash, Idle: idle})
+		offers[parts] = o
 	}
 	return offers
 }

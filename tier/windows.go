@@ -57,7 +57,13 @@ const (
 
 // recordWrite notes that parts of consecutive blocks of prompt p, which may be nil, are being written
 // from position first on. blocks has a zero entry for each one that is not stored.
-func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSet, blocks []blockRef, p *prompts.Prompt[blockRef]) {
+func (w *windowTracker) recordWrite(
+	n *namespace,
+	first int,
+	parts paging.PartSet,
+	blocks []blockRef,
+	p *prompts.Prompt[blockRef],
+) {
 	// Each TP rank writes the same blocks. Follow only one of them.
 	if !parts.Has(n.windowedParts.PartAt(0)) {
 		return

@@ -559,7 +559,8 @@ func (f *flusher) exceedsBudgetsLocked(b *block) bool {
 	bytes := ns.slotBytesOf(c.partsMissingBelow(c.ram, b))
 	unpaced := max(c.ram.copyOf(b).dirty, flushSoon)
 	return !slices.ContainsFunc(c.disks, func(d *disk) bool {
-		return (d.state == storage.Ready || d.state == storage.Loading) && d.withinBudget(time.Now(), ns.tenant, bytes, unpaced)
+		return (d.state == storage.Ready || d.state == storage.Loading) &&
+			d.withinBudget(time.Now(), ns.tenant, bytes, unpaced)
 	})
 }
 
@@ -583,7 +584,8 @@ func (f *flusher) expediteLocked(b *block, parts paging.PartSet, deadline time.T
 // isWritingLocked reports whether blocks of a tenant are pinned until a write that is under way, or next.
 func (f *flusher) isWritingLocked(t *tenant) bool {
 	c := f.catalog
-	return c.disk.shares[t.num].reserved > 0 || (c.dirty.queue(t, flushGranted).Front != 0 && c.disks.anyInState(storage.Ready))
+	return c.disk.shares[t.num].reserved > 0 ||
+		(c.dirty.queue(t, flushGranted).Front != 0 && c.disks.anyInState(storage.Ready))
 }
 
 // durableWrite is a block that a caller needs on disk.

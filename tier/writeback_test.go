@@ -83,7 +83,13 @@ func TestRequestFlush(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 
-		if _, err := cache.Cluster().RequestFlush(paging.NamespaceID{9}, hashes); !errors.Is(err, paging.ErrUnknownNamespace) {
+		if _, err := cache.Cluster().RequestFlush(
+			paging.NamespaceID{9},
+			hashes,
+		); !errors.Is(
+			err,
+			paging.ErrUnknownNamespace,
+		) {
 			t.Errorf("RequestFlush in an unknown namespace: got %v, want ErrUnknownNamespace", err)
 		}
 	})

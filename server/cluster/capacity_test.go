@@ -29,7 +29,10 @@ func (tc *testCluster) serveInWindows(node int, hashes []paging.BlockHash) (comp
 		first += pinned.UsableBlocks
 		parent = hashes[first-1]
 	}
-	tc.Nodes[node].Save(tier.ReserveRequest{Hashes: hashes[first:], FirstBlock: first, Parent: parent}, clustertest.Page)
+	tc.Nodes[node].Save(
+		tier.ReserveRequest{Hashes: hashes[first:], FirstBlock: first, Parent: parent},
+		clustertest.Page,
+	)
 	return len(hashes) - first
 }
 

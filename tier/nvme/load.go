@@ -84,7 +84,13 @@ func (t *Tier) LoadAll(ctx context.Context, pages []storage.Page, refs []storage
 }
 
 // beginReads pins the slots and groups them into reads. It sets errs for the pages it leaves out.
-func (t *Tier) beginReads(pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error, mayInline bool) []*read {
+func (t *Tier) beginReads(
+	pages []storage.Page,
+	refs []storage.Ref,
+	dst [][]byte,
+	errs []error,
+	mayInline bool,
+) []*read {
 	// Sorting by ref puts the pages that are adjacent on disk next to each other.
 	sorted := make([]pageRead, len(pages))
 	for i := range pages {

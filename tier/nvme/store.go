@@ -50,7 +50,13 @@ type run struct {
 
 // Store implements storage.Durable. Slots of pages that are not durable when ctx ends are freed in the
 // background.
-func (t *Tier) Store(ctx context.Context, pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) error {
+func (t *Tier) Store(
+	ctx context.Context,
+	pages []storage.Page,
+	src [][]byte,
+	owners []uint32,
+	refs []storage.Ref,
+) error {
 	call, err := t.newStoreCall(pages, src, owners, refs)
 	if err != nil || len(pages) == 0 {
 		return err
@@ -60,7 +66,12 @@ func (t *Tier) Store(ctx context.Context, pages []storage.Page, src [][]byte, ow
 }
 
 // newStoreCall validates the arguments of Store and builds each page's record.
-func (t *Tier) newStoreCall(pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) (*storeCall, error) {
+func (t *Tier) newStoreCall(
+	pages []storage.Page,
+	src [][]byte,
+	owners []uint32,
+	refs []storage.Ref,
+) (*storeCall, error) {
 	count := len(pages)
 	if len(src) != count || len(owners) != count || len(refs) != count {
 		return nil, fmt.Errorf("store %d pages from %d sources, %d owners, %d refs: %w",

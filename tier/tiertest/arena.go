@@ -27,7 +27,13 @@ type hostDriver struct {
 }
 
 // Store implements Driver.
-func (d *hostDriver) Store(_ context.Context, pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) error {
+func (d *hostDriver) Store(
+	_ context.Context,
+	pages []storage.Page,
+	src [][]byte,
+	owners []uint32,
+	refs []storage.Ref,
+) error {
 	d.closeMu.RLock()
 	defer d.closeMu.RUnlock()
 

@@ -33,7 +33,13 @@ func (f *Faulty) SetLoad(hook func(ctx context.Context, p storage.Page) error) {
 func (f *Faulty) SetUsage(hook func(storage.Usage) storage.Usage) { f.usage.Store(&hook) }
 
 // Store implements storage.Durable.
-func (f *Faulty) Store(ctx context.Context, pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) error {
+func (f *Faulty) Store(
+	ctx context.Context,
+	pages []storage.Page,
+	src [][]byte,
+	owners []uint32,
+	refs []storage.Ref,
+) error {
 	f.Stores.Add(1)
 	if hook := f.store.Load(); hook != nil && *hook != nil {
 		if err := (*hook)(ctx, pages); err != nil {

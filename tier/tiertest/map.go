@@ -82,7 +82,13 @@ func slotBytes(bytes uint32) int64 {
 }
 
 // Store implements storage.Durable.
-func (m *Map) Store(ctx context.Context, pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) error {
+func (m *Map) Store(
+	ctx context.Context,
+	pages []storage.Page,
+	src [][]byte,
+	owners []uint32,
+	refs []storage.Ref,
+) error {
 	if len(src) != len(pages) || len(owners) != len(pages) || len(refs) != len(pages) {
 		return fmt.Errorf("slices of different lengths: %w", paging.ErrInvalid)
 	}

@@ -170,7 +170,9 @@ func TestDrainSurvivesAPartitionDuringAFlush(t *testing.T) {
 		drained.put(3, 100)
 		time.Sleep(20 * time.Second) // wait for write-back
 		for _, m := range tc.Running(drained) {
-			m.FaultyDisk.SetStore(func(context.Context, []storage.Page) error { time.Sleep(2 * time.Second); return nil })
+			m.FaultyDisk.SetStore(
+				func(context.Context, []storage.Page) error { time.Sleep(2 * time.Second); return nil },
+			)
 		}
 
 		id := leader.startDrain(drained, nil)

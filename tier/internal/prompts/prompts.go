@@ -34,6 +34,7 @@ type Prompt[Ref any] struct {
 	Written paging.BlockHash // the last block reserved so far
 }
 
+// The capacity of a Table, in blocks and in prompts.
 const (
 	PromptEntries = 1 << 17 // size of Table.blocks
 	maxPrompts    = 1 << 12 // size of Table.prompts
