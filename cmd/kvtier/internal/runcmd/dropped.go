@@ -39,6 +39,19 @@ func checkTransferForms(args []string, given options, replaced []option) error {
 	return checkReplaced(given, replaced, transferFlag)
 }
 
+// checkStorageBackend fails if SGLang would not create kvtier's storage backend, or not give it all settings.
+func checkStorageBackend(given options) error {
+	// A decode engine can offload to the backend without a hierarchical cache.
+	if !given.isOn("enable-hierarchical-cache") && given["disaggregation-mode"] != "decode" {
+		return fmt.Errorf("--%s has no effect without --enable-hierarchical-cache; add that", storageFlag)
+	}
+	if given.isOn(linkerConfigFlag) {
+		return fmt.Errorf("kvtier's storage backend does not read --%s; move its settings to --%s",
+			linkerConfigFlag, storageConfigFlag)
+	}
+	return nil
+}
+
 // checkReplaced fails if a replaced value of one of the JSON flags has a setting that the value in effect lacks.
 func checkReplaced(given options, replaced []option, flags ...string) error {
 	for _, old := range replaced {

@@ -177,7 +177,7 @@ func sglangArgs(args []string) ([]string, error) {
 	}
 	pageSize := given.unlessGiven(pageSizeFlag, "64")
 	if given[storageFlag] == "dynamic" && mayName(storageConfigFlag, "KvtierHiCache") {
-		return pageSize, nil
+		return pageSize, checkStorageBackend(given)
 	}
 
 	for _, flag := range linkerConflicts {
@@ -195,6 +195,9 @@ func sglangArgs(args []string) ([]string, error) {
 			given[linkerBackendFlag])
 	case given.has(linkerConfigFlag) && !mayName(linkerConfigFlag, "KvtierLinker"):
 		return nil, fmt.Errorf("kvtier needs other values in --%s; set these there: %s", linkerConfigFlag, linker)
+	case given.isOn(storageConfigFlag):
+		return nil, fmt.Errorf("kvtier's linker does not read --%s; move its settings to linker_extra_config in --%s",
+			storageConfigFlag, linkerConfigFlag)
 	}
 	return slices.Concat(
 		pageSize,

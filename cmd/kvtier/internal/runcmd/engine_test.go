@@ -24,6 +24,8 @@ func TestMissingArgs(t *testing.T) {
 		dotted   = " --kv-transfer-config.kv_role=kv_both"
 		salted   = `{"kv_connector_extra_config":{"kvtier.salt":"a"}}`
 		lostSalt = "discard kv-transfer-config.kv_connector_extra_config.kvtier.salt,"
+		storage  = "--hicache-storage-backend dynamic " +
+			`--hicache-storage-backend-extra-config {"class_name":"KvtierHiCache"}`
 	)
 	for _, c := range []struct{ command, file, want, wantErr string }{
 		{command: "vllm serve m", want: vllm},
@@ -89,11 +91,11 @@ func TestMissingArgs(t *testing.T) {
 		{command: "sglang serve m --unified-cache-external-linker-backend mooncake", wantErr: "selects mooncake"},
 		{command: "sglang serve m --unified-cache-external-linker-config {}", wantErr: "KvtierLinker"},
 		{command: "sglang serve m --enable-hierarchical-cache", wantErr: "--enable-hierarchical-cache"},
-		{
-			command: "sglang serve m --enable-hierarchical-cache --hicache-storage-backend dynamic " +
-				`--hicache-storage-backend-extra-config {"class_name":"KvtierHiCache"}`,
-			want: "--page-size 64",
-		},
+		{command: "sglang serve m --enable-hierarchical-cache " + storage, want: "--page-size 64"},
+		{command: "sglang serve m --disaggregation-mode decode " + storage, want: "--page-size 64"},
+		{command: "sglang serve m " + storage, wantErr: "without --enable-hierarchical-cache"},
+		{command: "sglang serve m --enable-hierarchical-cache " + storage + " " + config, wantErr: "does not read"},
+		{command: `sglang serve m --hicache-storage-backend-extra-config {"salt":"a"}`, wantErr: "does not read"},
 	} {
 		command := strings.Fields(c.command)
 		if c.file != "" {
