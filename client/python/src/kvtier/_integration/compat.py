@@ -7,6 +7,7 @@ would share pages if the salt were missing from their keys.
 from __future__ import annotations
 
 import dis
+import functools
 import importlib
 import inspect
 import logging
@@ -14,6 +15,7 @@ import pkgutil
 import re
 import sys
 from collections.abc import Sequence
+from types import CodeType
 from typing import Any
 
 from kvtier._integration.releases import Version, is_unknown, parse_version
@@ -270,5 +272,10 @@ def _sets_attribute(function: Any, name: str) -> bool:
     code = inspect.unwrap(function).__code__
     if "register_buffer" in code.co_names and name in code.co_consts:
         return True
-    steps = dis.get_instructions(code) if name in code.co_names else ()  # disassembling is slow
-    return any(step.opname == "STORE_ATTR" and step.argval == name for step in steps)
+    return name in code.co_names and name in _assigned_attributes(code)
+
+
+@functools.cache
+def _assigned_attributes(code: CodeType) -> frozenset[str]:
+    """Return the attributes that code assigns. Disassembling is slow, and a constructor is asked about many names."""
+    return frozenset(step.argval for step in dis.get_instructions(code) if step.opname == "STORE_ATTR")
