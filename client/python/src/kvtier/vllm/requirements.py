@@ -148,7 +148,7 @@ _CONNECTOR: Requirements = {
     "vllm.v1.metrics.stats:PrefillStats": ("set", "num_local_cached_tokens"),
     "vllm.lora.request:LoRARequest": ("adapter_id", "name"),
     "vllm.v1.core.kv_cache_manager:KVCacheManager": (
-        *("get_blocks", "block_pool", "reset_prefix_cache", "mamba_shared_prefix_checkpoint"),
+        *("get_blocks", "block_pool", "allocate_slots", "reset_prefix_cache", "mamba_shared_prefix_checkpoint"),
     ),
     "vllm.v1.core.kv_cache_coordinator:KVCacheCoordinator": ("enable_partial_hash_hits",),
     "vllm.v1.core.kv_cache_manager:KVCacheBlocks": ("blocks",),
