@@ -63,6 +63,7 @@ def test_nested_keys_apply_and_foreign_keys_pass() -> None:
         {"kvtier": {"slat": "a"}},
         {"kvtier": {"salt": {"a": "b"}}},
         {"kvtier": {"salt": 1.10}},
+        {"kvtier": {"salt": 7}},
         {"kvtier": {"salt": "a"}, "kvtier.salt": "b"},
         {"extra": {"kvtier.salt": "a"}},
     ],

@@ -76,9 +76,9 @@ class Options:
 
     def text(self, key: str, default: str = "") -> str:
         value = self._get(key, default)
-        if isinstance(value, float) and self._prefix + key in self._nested_keys:
-            # vLLM parses a dotted flag's value as JSON, which would make the salts 1.1 and 1.10 equal.
-            raise InvalidError(f"{self._prefix}{key} was read as a number; put its value in double quotes")
+        if not isinstance(value, str) and self._prefix + key in self._nested_keys:
+            # vLLM parses a dotted flag's value as JSON, which would make the salts 1.1 and 1.10, or 007 and 7, equal.
+            raise InvalidError(f"{self._prefix}{key} was read as {value!r}, not as text; put its value in double quotes")
         return str(value)
 
     def number(self, key: str, default: float) -> float:
