@@ -153,7 +153,7 @@ def conditions_text(r: Results) -> str:
         f"Measured on {machine['date']} with build `{machine['kvtier']}`, on {machine['cpus']} CPUs ({machine['cpu']})"
         f" and {machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\n"
         f"The load average at the start was {machine['load_average']:.1f}.\n"
-        f"Ranges of `kvtier-bench` cover at least {len(r.kvtier['runs']['directory'])} runs."
+        f"Ranges of `kvtier-bench` cover at least {len(r.kvtier['runs']['local'])} runs."
     )
 
 
