@@ -61,7 +61,7 @@ gpu-check: $(STUB_IF_AMD64) ## Package bin/gpu-check; copy it to a GPU machine a
 	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }
 
 # Each published benchmark runs at a tiny size, on generated traces and a model with random weights. The figures
-# mean nothing. test-engine-examples runs the Python client's benchmark.
+# mean nothing.
 TINY         := bin/tiny
 RUN_TINY     := env -u KVTIER_TRACES $(MAKE) RESULTS=$(TINY)/results
 BENCH_SUITES := $(addprefix test-bench-,record scale peers vllm cluster plots)
