@@ -25,10 +25,9 @@ type DiskStatus struct {
 	Name string
 	// State is Loading until AttachDisk returns, Bypass while the disk rejects writes, and Closed
 	// while it is detached.
-	State              storage.State
-	QueuedPages        int64   // waiting to be read
-	ReadBytesPerSecond float64 // throughput while saturated; 0 if the disk has not been saturated recently
-	SpeedProblem       string  // why the disk is too slow, if it is
+	State        storage.State
+	QueuedPages  int64  // waiting to be read
+	SpeedProblem string // why the disk is too slow, if it is
 }
 
 // disk is the state of one disk. Guarded by the indexLock.
@@ -151,11 +150,10 @@ func (h *Hierarchy) Disks() []DiskStatus {
 	for i, d := range h.catalog.disks {
 		lane := h.scheduler.disks[i]
 		statuses[i] = DiskStatus{
-			Name:               d.Name,
-			State:              d.state,
-			QueuedPages:        lane.queuedPages,
-			ReadBytesPerSecond: lane.meter.rate(time.Now()),
-			SpeedProblem:       d.speed.Problem(),
+			Name:         d.Name,
+			State:        d.state,
+			QueuedPages:  lane.queuedPages,
+			SpeedProblem: d.speed.Problem(),
 		}
 	}
 	return statuses

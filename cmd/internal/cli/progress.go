@@ -13,7 +13,6 @@ type ProgressBar struct {
 	name      string
 	container *mpb.Progress // nil without a terminal
 	bar       *mpb.Bar
-	total     int64
 }
 
 // NewProgressBar draws on w if it is a terminal.
@@ -31,7 +30,6 @@ func (p *ProgressBar) Update(done, total int64) {
 		return
 	}
 	if p.bar == nil {
-		p.total = total
 		p.bar = p.container.New(total, mpb.BarStyle(),
 			mpb.PrependDecorators(decor.Name(p.name+" "), decor.CountersNoUnit("%d / %d")),
 			mpb.AppendDecorators(decor.Percentage(), decor.Name(" "), decor.AverageETA(decor.ET_STYLE_MMSS)),

@@ -72,7 +72,6 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 
 	// Assigning a page only queues it. The workers and the connections' readers do the rest.
 	call := newCall(ctx, t, r)
-	t.metrics.fetches.Add(1)
 	call.assigning.Add(1)
 	for i := range r.Pages {
 		call.assignSource(i)

@@ -336,10 +336,9 @@ func (ls *peerLinks) dial(ctx context.Context, l *link, kind peer.Kind) (*peer.C
 // LinkState is a Transport's view of one address of a peer.
 type LinkState struct {
 	Name        string // the address, or "main"
-	Up          bool
-	Err         error // why the link is down; nil if it has not been tried yet
-	Connections int   // for pages
-	RDMAErr     error // why pages use TCP although both ends have RDMA
+	Err         error  // why the link is down; nil if it has not been tried yet
+	Connections int    // for pages
+	RDMAErr     error  // why pages use TCP although both ends have RDMA
 }
 
 // describe fills in the health and the links of s.
@@ -349,7 +348,7 @@ func (ls *peerLinks) describe(s *PeerState) {
 
 	s.Unhealthy, s.Failures = ls.isUnhealthyLocked(), ls.main.health.Failures
 	for _, l := range ls.allLocked() {
-		state := LinkState{Name: l.name(), Up: l.worksLocked(), Connections: len(l.bulk), RDMAErr: l.rdma.err}
+		state := LinkState{Name: l.name(), Connections: len(l.bulk), RDMAErr: l.rdma.err}
 		if l.health.Unhealthy() {
 			state.Err = l.lastErr
 		}

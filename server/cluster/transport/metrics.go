@@ -8,7 +8,6 @@ import (
 
 // counters holds the live values that Transport.Metrics reports. See Metrics for their meaning.
 type counters struct {
-	fetches         atomic.Int64
 	pagesReceived   atomic.Int64
 	bytesReceived   atomic.Int64
 	pagesCorrupt    atomic.Int64
@@ -59,7 +58,6 @@ func (c *counters) recordClose(err error) {
 // Metrics holds a Transport's counters and gauges.
 type Metrics struct {
 	// Fetching.
-	Fetches         int64            // calls to Fetch
 	PagesReceived   int64            // pages that passed their checksum
 	BytesReceived   int64            // size of the verified pages
 	PagesCorrupt    int64            // discarded after a checksum mismatch
@@ -91,7 +89,6 @@ type Metrics struct {
 func (t *Transport) Metrics() Metrics {
 	counters := &t.metrics
 	snapshot := Metrics{
-		Fetches:            counters.fetches.Load(),
 		PagesReceived:      counters.pagesReceived.Load(),
 		BytesReceived:      counters.bytesReceived.Load(),
 		PagesCorrupt:       counters.pagesCorrupt.Load(),
