@@ -19,9 +19,8 @@ type DeviceConfig struct {
 	// Device is the device to measure. The caller closes it.
 	Device gpu.Device
 	// Bytes is the amount copied per direction, round and page size.
-	Bytes    int64
-	Rounds   int
-	Progress report.Progress
+	Bytes  int64
+	Rounds int
 }
 
 // DeviceCopies holds the best copy rates for one page size: host to device (H2D), device to host
@@ -66,9 +65,8 @@ func Device(ctx context.Context, cfg DeviceConfig) (_ *DeviceReport, err error) 
 
 	info := cfg.Device.Info()
 	rep := &DeviceReport{Driver: info.Driver, Device: info.Name, BatchBytes: cfg.Bytes}
-	step := report.Stepper(cfg.Progress, int64(len(devicePageSizes)*cfg.Rounds))
 	for _, pageBytes := range devicePageSizes {
-		c, err := b.measure(ctx, pageBytes, step)
+		c, err := b.measure(ctx, pageBytes)
 		if err != nil {
 			return nil, err
 		}
@@ -165,7 +163,7 @@ func (b *deviceBench) timeOnStream(ctx context.Context, work func() error) (time
 }
 
 // measure runs all rounds for one page size.
-func (b *deviceBench) measure(ctx context.Context, pageBytes int64, step func()) (DeviceCopies, error) {
+func (b *deviceBench) measure(ctx context.Context, pageBytes int64) (DeviceCopies, error) {
 	result := DeviceCopies{PageBytes: pageBytes}
 	keepBestRate := func(rate *float64, elapsed time.Duration) {
 		*rate = max(*rate, float64(b.cfg.Bytes/pageBytes*pageBytes)/elapsed.Seconds())
@@ -204,7 +202,6 @@ func (b *deviceBench) measure(ctx context.Context, pageBytes int64, step func())
 		// Verify before the memcpy baseline, which overwrites the destination of the round trip.
 		result.WrongPages += b.countWrongPages(toDevice, toHost)
 		keepBestRate(&result.MemcpyBytesPerSecond, b.timeMemcpy(toHost))
-		step()
 	}
 
 	// memcpy is the baseline of an emulated device. A real device is compared with one contiguous
