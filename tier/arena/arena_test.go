@@ -20,7 +20,6 @@ type emptyMemory struct {
 	table []byte
 }
 
-func (m emptyMemory) Size() int64                  { return m.size }
 func (m emptyMemory) FirstOffset() int64           { return shm.GenTableBytes(m.size) }
 func (m emptyMemory) Generations() shm.Generations { return shm.TableOf(m.table) }
 func (m emptyMemory) Close() error                 { return nil }

@@ -19,9 +19,6 @@ type memory struct {
 	table *shm.Memory
 }
 
-// Size implements arena.Memory.
-func (m *memory) Size() int64 { return m.mem.Size() }
-
 // FirstOffset implements arena.Memory.
 func (m *memory) FirstOffset() int64 { return 0 }
 

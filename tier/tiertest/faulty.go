@@ -16,8 +16,8 @@ type Faulty struct {
 	load  atomic.Pointer[func(ctx context.Context, p storage.Page) error]
 	usage atomic.Pointer[func(storage.Usage) storage.Usage]
 
-	// Stores and Loads count calls; Frees counts refs.
-	Stores, Loads, Frees atomic.Int64
+	// Stores and Loads count calls.
+	Stores, Loads atomic.Int64
 }
 
 // SetStore installs a hook that runs before each Store. It may block. If it returns an error,
@@ -83,12 +83,6 @@ func (f *Faulty) Probe(ctx context.Context) (bytes int64, took time.Duration) {
 		bytes += pageBytes
 	}
 	return bytes, time.Since(start)
-}
-
-// Free implements storage.Tier.
-func (f *Faulty) Free(refs ...storage.Ref) {
-	f.Frees.Add(int64(len(refs)))
-	f.Durable.Free(refs...)
 }
 
 // Usage implements storage.Tier.

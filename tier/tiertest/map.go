@@ -211,15 +211,6 @@ func (m *Map) freeLocked(r storage.Ref) {
 	}
 }
 
-// Corrupt flips one bit of the page at r.
-func (m *Map) Corrupt(r storage.Ref) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if p, ok := m.pages[r]; ok {
-		p.bytes[len(p.bytes)/2] ^= 1
-	}
-}
-
 // Usage implements storage.Tier.
 func (m *Map) Usage() storage.Usage {
 	m.mu.Lock()
