@@ -20,7 +20,7 @@ func openWithPromptsOnDisk(t *testing.T, prompts, blocks int) (*testCache, [][]p
 		singlePartNamespace(admissionPageBytes),
 		4*mib,
 		tier.Config{},
-		tiertest.NewMap(paging.TierNVMe, 64*mib),
+		tiertest.NewMap(64*mib),
 	)
 	chains := make([][]paging.BlockHash, prompts)
 	for i := range chains {
@@ -166,7 +166,7 @@ func TestRestOfPromptIsKeptWhileItLoads(t *testing.T) {
 		"after a miss":             {misses: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
+			disk := tiertest.NewMap(8 * mib)
 			cache := openCache(t, singlePartNamespace(admissionPageBytes), 4*mib, tier.Config{DiskPolicy: "lru"}, disk)
 			hashes := promptHashes(1, 32)
 			cache.putOnDiskOnly(hashes)

@@ -130,7 +130,7 @@ func TestExpiredBytesLeaveRAM(t *testing.T) {
 
 func TestDetachedDiskIsErasedWhenItReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
+		disk := tiertest.NewMap(4 * mib)
 		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{}, disk)
 		cache.setLimits(tier.Quota{MaxAge: time.Hour})
 		cache.putOnDiskOnly(promptHashes(1, 4))

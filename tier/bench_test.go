@@ -171,7 +171,7 @@ func BenchmarkIndex(b *testing.B) {
 		runtime.GC()
 		runtime.ReadMemStats(&before)
 		d := &indexOnlyDisk{ns: singlePartNamespace(256 << 10), pages: pages}
-		d.Durable = tiertest.NewMap(paging.TierNVMe, 1<<50)
+		d.Durable = tiertest.NewMap(1 << 50)
 		start := time.Now()
 		cache := openCache(b, d.ns, mib, tier.Config{}, d)
 		b.ReportMetric(float64(time.Since(start).Nanoseconds())/pages, "ns/page")

@@ -28,7 +28,7 @@ func withBorrower(
 		peer := &fakePeer{testCache: openCache(t, singlePartNamespace(4096), 16*mib, tier.Config{})}
 		var disks []storage.Durable
 		if hasDisk {
-			disks = append(disks, tiertest.NewMap(paging.TierNVMe, 4*mib))
+			disks = append(disks, tiertest.NewMap(4*mib))
 		}
 		cfg.Peers, cfg.TrackChanges = peer, true
 		test(t, openCache(t, singlePartNamespace(4096), borrowerBlocks*4096, cfg, disks...), peer)

@@ -292,7 +292,7 @@ func TestCorruptHBMCopyIsReplaced(t *testing.T) {
 		if !cache.OnDevice(0, paging.BlockID{Namespace: cache.nsID, Hash: hashes[2]}).IsEmpty() {
 			t.Error("the corrupt HBM copy was not dropped")
 		}
-	}, tiertest.NewMap(paging.TierNVMe, 16*mib))
+	}, tiertest.NewMap(16*mib))
 }
 
 // Retention applies to blocks that are already in HBM.
@@ -399,5 +399,5 @@ func TestDemoteFromTheDevice(t *testing.T) {
 		if _, err := cache.Demote(cache.nsID, hashes, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("Demote from the disk: got %v, want ErrInvalid", err)
 		}
-	}, tiertest.NewMap(paging.TierNVMe, 16*mib))
+	}, tiertest.NewMap(16*mib))
 }

@@ -72,7 +72,7 @@ func TestSetFetchIntoFullHBM(t *testing.T) {
 // A ModeSet fetch from disk to HBM that is larger than RAM returns a partial result.
 func TestSetFetchToHBMLargerThanRAM(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
+		disk := tiertest.NewMap(4 * mib)
 		defer disk.Close()
 		cfg := tier.Config{Devices: []storage.Device{openDevice(t, mib)}}
 		cache := openCache(t, singlePartNamespace(4096), mib, cfg, disk)
@@ -104,7 +104,7 @@ func TestLargeRequestOverQuota(t *testing.T) {
 		defer arena.Close()
 
 		synctest.Wait() // wait for the arena to grow
-		disk := tiertest.NewMap(paging.TierNVMe, mib)
+		disk := tiertest.NewMap(mib)
 		defer disk.Close()
 
 		// Tenants a and b share one Hierarchy. Only a has quotas.

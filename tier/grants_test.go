@@ -22,7 +22,7 @@ func openForGrants(t *testing.T, diskBlocks int64, cfg tier.Config) *testCache {
 	if diskBlocks == 0 {
 		return openCache(t, singlePartNamespace(pageBytes), mib, cfg)
 	}
-	disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, diskBlocks*pageBytes)}
+	disk := &tiertest.Faulty{Durable: tiertest.NewMap(diskBlocks * pageBytes)}
 	cache := openCache(t, singlePartNamespace(pageBytes), mib, cfg, disk)
 	cache.disk = disk
 	return cache
@@ -294,7 +294,7 @@ func TestHowGrantsEndEarly(t *testing.T) {
 func TestGrantsAfterACrash(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		disk, ns := tiertest.NewMap(paging.TierNVMe, 100*pageBytes), singlePartNamespace(pageBytes)
+		disk, ns := tiertest.NewMap(100*pageBytes), singlePartNamespace(pageBytes)
 		cache := openCache(t, ns, mib, tier.Config{}, disk)
 		cache.putGranted(promptHashes(1, 5))
 		cache.putOnDiskOnly(promptHashes(2, 10))

@@ -577,7 +577,7 @@ func TestBlockWithoutWindowPagesIsComplete(t *testing.T) {
 // Demote never discards the only copy of a page, even in an incomplete block.
 func TestDemoteOfIncompleteBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
+		disk := tiertest.NewMap(4 * mib)
 		defer disk.Close()
 
 		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{}, disk)

@@ -48,7 +48,7 @@ func TestMirrorHoldsTakeHalfOfTheSpace(t *testing.T) {
 
 // On a node with disks, a mirror is protected there, and takes no RAM from blocks that are read.
 func TestMirrorHoldsLeaveRAMToOtherBlocks(t *testing.T) {
-	cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, tiertest.NewMap(paging.TierNVMe, 8*mib))
+	cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, tiertest.NewMap(8*mib))
 	const sessions, blocks = 16, 32
 	for id := range sessions {
 		cache.putDurable(promptHashes(2+id, blocks))

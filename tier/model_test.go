@@ -99,7 +99,7 @@ const smallBudget, largeBudget = 1 << 20, 16 << 20
 
 // TestRandomOperations runs the model test for each layout on several combinations of tiers.
 func TestRandomOperations(t *testing.T) {
-	openFakeDisk := func(*testing.T) storage.Durable { return tiertest.NewMap(paging.TierNVMe, 3*smallBudget/2) }
+	openFakeDisk := func(*testing.T) storage.Durable { return tiertest.NewMap(3 * smallBudget / 2) }
 	openNVMe := func(t *testing.T) storage.Durable {
 		d, err := nvme.Open(t.Context(),
 			nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 * smallBudget, SegmentBytes: smallBudget / 4})
@@ -160,7 +160,7 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 			d := setup.disk(t)
 			t.Cleanup(func() { d.Close() })
 			m.faultyDisk = &tiertest.Faulty{Durable: d}
-			m.disks = append(m.disks, m.faultyDisk, tiertest.NewMap(paging.TierNVMe, smallBudget/4))
+			m.disks = append(m.disks, m.faultyDisk, tiertest.NewMap(smallBudget/4))
 		}
 		if setup.hbmBytes > 0 {
 			m.device = openDevice(t, setup.hbmBytes)

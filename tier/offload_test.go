@@ -58,7 +58,7 @@ func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 		t.Run(lower.String(), func(t *testing.T) {
 			var disks []storage.Durable
 			if lower == paging.TierNVMe {
-				disks = append(disks, tiertest.NewMap(paging.TierNVMe, 100*devicePageBytes))
+				disks = append(disks, tiertest.NewMap(100*devicePageBytes))
 			}
 			test := func(t *testing.T, cache *testCache, _ *hbm.Arena) { checkHitsRefreshTier(t, cache, lower) }
 			runWithDevice(t, tier.Config{}, test, disks...)
@@ -196,7 +196,7 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 // disk reject writes until they have been evicted from RAM.
 func openWithHBMOnlyBlocks(t *testing.T, hashes []paging.BlockHash) (*testCache, *tiertest.Map) {
 	t.Helper()
-	disk := tiertest.NewMap(paging.TierNVMe, 16*mib)
+	disk := tiertest.NewMap(16 * mib)
 	faulty := &tiertest.Faulty{Durable: disk}
 	faulty.SetStore(func(context.Context, []storage.Page) error { return paging.ErrUnavailable })
 	faulty.SetUsage(func(u storage.Usage) storage.Usage { u.State = storage.Bypass; return u })

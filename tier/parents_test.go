@@ -159,7 +159,7 @@ func TestTailBehindAGapGoesBeforeTheHead(t *testing.T) {
 
 func TestDiskKeepsTheHeadOfAPromptThatContinuesInRAM(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 64*4*kib)
+		disk := tiertest.NewMap(64 * 4 * kib)
 		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disk)
 		prompt := promptHashes(1, 32)
 		cache.putDurable(prompt)
@@ -177,7 +177,7 @@ func TestDiskKeepsTheHeadOfAPromptThatContinuesInRAM(t *testing.T) {
 // The tail was written later than the head, so the order of last use alone would evict the head first.
 func TestParentsSurviveARestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 2*mib)
+		disk := tiertest.NewMap(2 * mib)
 		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disk)
 		prompt := promptHashes(1, 128)
 		for first := 0; first < len(prompt); first += 16 {
@@ -192,7 +192,7 @@ func TestParentsSurviveARestart(t *testing.T) {
 func TestParentsSurviveAnEvictionWhileADiskLoads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ns, prompt := singlePartNamespace(4*kib), promptHashes(1, 64)
-		first, second := tiertest.NewMap(paging.TierNVMe, 2*mib), tiertest.NewMap(paging.TierNVMe, 2*mib)
+		first, second := tiertest.NewMap(2*mib), tiertest.NewMap(2*mib)
 		cache := openCache(t, ns, mib, tier.Config{}, first, second)
 		for i := range prompt {
 			cache.putDurable(prompt[:i+1])
@@ -234,7 +234,7 @@ func (d pausingDisk) Recover(
 func TestEvictionsWalkTheIndexOnceWhileADiskLoads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ns, prompt := singlePartNamespace(4*kib), promptHashes(1, 64)
-		first, second := tiertest.NewMap(paging.TierNVMe, 2*mib), tiertest.NewMap(paging.TierNVMe, 2*mib)
+		first, second := tiertest.NewMap(2*mib), tiertest.NewMap(2*mib)
 		cache := openCache(t, ns, mib, tier.Config{}, first, second)
 		for i := range prompt {
 			cache.putDurable(prompt[:i+1])
@@ -322,7 +322,7 @@ func TestBatchJobDoesNotDisplaceHotPrompts(t *testing.T) {
 	}{{false, 1, 95}, {true, 1, 95}, {false, 2, 75}, {true, 2, 75}} {
 		t.Run(fmt.Sprintf("%+v", c), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				disk := tiertest.NewMap(paging.TierNVMe, 6*mib)
+				disk := tiertest.NewMap(6 * mib)
 				cache := openCache(t, singlePartNamespace(4*kib), 2*mib, tier.Config{}, disk)
 				rng := rand.New(rand.NewPCG(1, 1))
 				for request := range 600 {

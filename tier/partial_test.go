@@ -123,7 +123,7 @@ func TestPagesOfSeveralBlocksFormAChain(t *testing.T) {
 
 func TestPartialBlocksStayInRAM(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
+		disk := tiertest.NewMap(4 * mib)
 		cache := openCache(t, hybridNamespace(), mib, tier.Config{Uploads: tier.UploadWritten}, disk)
 		cache.hybridTurn(1, 0, 5, true)
 		cache.fetchPrefixLen(partialChain(1, 5))

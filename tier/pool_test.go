@@ -20,7 +20,7 @@ func withFullDisk(t *testing.T, test func(t *testing.T, cache *testCache)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		cache := openCache(t, singlePartNamespace(4096), 1<<20, tier.Config{DiskPolicy: "lru"},
-			tiertest.NewMap(paging.TierNVMe, 64*4096))
+			tiertest.NewMap(64*4096))
 		for id := range 8 {
 			cache.putDurable(promptHashes(id, 8))
 			time.Sleep(time.Second)
@@ -112,7 +112,7 @@ func TestDuplicateHeadDoesNotOrphanItsTail(t *testing.T) {
 			singlePartNamespace(4096),
 			1<<20,
 			tier.Config{},
-			tiertest.NewMap(paging.TierNVMe, 64*4096),
+			tiertest.NewMap(64*4096),
 		)
 		for id := range 8 {
 			cache.putDurable(promptHashes(id, 8))
@@ -243,7 +243,7 @@ func TestAdmitsSpill(t *testing.T) {
 			cfg := tier.Config{
 				Disks: []tier.Disk{{BudgetBytes: diskBytes, WriteBudget: writebudget.New(test.writeBudget)}},
 			}
-			cache := openCache(t, ns, 1<<20, cfg, tiertest.NewMap(paging.TierNVMe, diskBytes))
+			cache := openCache(t, ns, 1<<20, cfg, tiertest.NewMap(diskBytes))
 			if err := cache.SetQuotas(map[string]tier.Quota{ns.Tenant: {DiskBytes: test.quota}}); err != nil {
 				t.Fatal(err)
 			}

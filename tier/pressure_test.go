@@ -53,7 +53,7 @@ func (th *throttle) wait(ctx context.Context, pages ...storage.Page) error {
 
 // newFakeDisk returns an in-memory disk of the given size into which tests can inject faults.
 func newFakeDisk(bytes int64) *tiertest.Faulty {
-	return &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, bytes)}
+	return &tiertest.Faulty{Durable: tiertest.NewMap(bytes)}
 }
 
 // limitWrites throttles the writes of d and returns d.
@@ -482,7 +482,7 @@ func TestRefusedDurableCommitDoesNotBlockOthers(t *testing.T) {
 // chains.
 func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
+		disk := tiertest.NewMap(8 * mib)
 		before := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disk)
 		highPriority, long := promptHashes(1, 10), promptHashes(2, 400)
 		before.put(highPriority, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 100}})

@@ -90,7 +90,7 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 // A disk that was detached during a purge is purged when it is attached again.
 func TestPurgeAppliesToReattachedDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
+		disk := tiertest.NewMap(4 * mib)
 		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{}, disk)
 		hashes := promptHashes(1, 4)
 		cache.putOnDiskOnly(hashes)
@@ -121,7 +121,7 @@ func TestPurgeAppliesToReattachedDisk(t *testing.T) {
 func BenchmarkPurge(b *testing.B) {
 	for b.Loop() {
 		d := &indexOnlyDisk{ns: singlePartNamespace(256 << 10), pages: 1 << 20}
-		d.Durable = tiertest.NewMap(paging.TierNVMe, 1<<50)
+		d.Durable = tiertest.NewMap(1 << 50)
 		cache := openCache(b, singlePartNamespace(pageBytes), mib, tier.Config{}, d)
 		hashes := promptHashes(1, 16)
 		cache.putPrefix(hashes)

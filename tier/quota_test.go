@@ -92,7 +92,7 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 	ns := singlePartNamespace(pageBytes)
 	quotas := map[string]tier.Quota{ns.Tenant: {DiskBytes: 48 * pageBytes}, "hostile": {}}
 	cache := &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant, "hostile")}
-	cache.start(tier.Config{Arena: cache.ram, Quotas: quotas}, tiertest.NewMap(paging.TierNVMe, 64*pageBytes))
+	cache.start(tier.Config{Arena: cache.ram, Quotas: quotas}, tiertest.NewMap(64*pageBytes))
 	hostile := cache.asTenant("hostile")
 
 	for i := range 48 {
@@ -111,7 +111,7 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 func TestGrantsOfOneTenantLeaveRoomForAnother(t *testing.T) {
 	t.Parallel()
 	const pageBytes = 64 << 10
-	for _, disks := range [][]storage.Durable{nil, {tiertest.NewMap(paging.TierNVMe, 64*pageBytes)}} {
+	for _, disks := range [][]storage.Durable{nil, {tiertest.NewMap(64 * pageBytes)}} {
 		ns := singlePartNamespace(pageBytes)
 		ns.Tenant = "a"
 		cache := &testCache{t: t, ns: ns, ram: openSharedRAM(t, "a", "b")}
@@ -151,7 +151,7 @@ func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 		const pageBytes, blocks = 64 << 10, 200
 		ns := singlePartNamespace(pageBytes)
 		existing := &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant)}
-		existing.start(tier.Config{Arena: existing.ram}, tiertest.NewMap(paging.TierNVMe, 64*mib))
+		existing.start(tier.Config{Arena: existing.ram}, tiertest.NewMap(64*mib))
 		for i := range blocks {
 			existing.putPrefix(promptHashes(i, 1))
 		}

@@ -156,7 +156,7 @@ func TestHitAfterTTL(t *testing.T) {
 
 	t.Run("a hit keeps blocks on disk", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			disk := tiertest.NewMap(paging.TierNVMe, 40*pageBytes)
+			disk := tiertest.NewMap(40 * pageBytes)
 			defer disk.Close()
 
 			cache := openCache(t, testNamespaces()["single"], mib, tier.Config{}, disk)
@@ -379,7 +379,7 @@ func TestTenants(t *testing.T) {
 		defer arena.Close()
 
 		synctest.Wait() // wait for the arena to grow
-		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
+		disk := tiertest.NewMap(100 * pageBytes)
 		defer disk.Close()
 
 		// Two tenants share one Hierarchy. Only tenant a has a quota.
@@ -521,7 +521,7 @@ func (d *hookedDropDisk) DropNamespace(id paging.NamespaceID, generation uint64)
 // Re-registering a namespace while it is being deleted must not lose new blocks.
 func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &hookedDropDisk{Map: tiertest.NewMap(paging.TierNVMe, 4*mib)}
+		disk := &hookedDropDisk{Map: tiertest.NewMap(4 * mib)}
 		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{}, disk)
 		for i := range 3 { // other namespaces expire before and after it
 			if _, err := cache.RegisterNamespace(tiertest.Namespace(10 + i)); err != nil {

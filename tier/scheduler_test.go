@@ -249,7 +249,7 @@ func TestFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 // in that time do not reappear from the disk.
 func TestServesWhileTheIndexLoads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
+		disk := tiertest.NewMap(8 * mib)
 		old := promptHashes(1, 8)
 		before := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disk)
 		before.putAndDemote(old)
@@ -297,7 +297,7 @@ func TestDiskWithoutSpaceDoesNotEmptyTheOthers(t *testing.T) {
 // to another disk afterwards survive when that disk is reattached.
 func TestDropOnlyAppliesToDisksThatWereAbsent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, mib)
+		disk := tiertest.NewMap(mib)
 		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disk, newFakeDisk(mib))
 		cache.DetachDisk(1)
 		hashes := promptHashes(1, 4)

@@ -312,7 +312,7 @@ func TestTailsAreEvictedFirst(t *testing.T) {
 func TestCloseWritesTheHottestFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const pageBytes, blocksPerRound = 16 << 10, 80 // two batches of 1/64 of RAM
-		m := tiertest.NewMap(paging.TierNVMe, 64*mib)
+		m := tiertest.NewMap(64 * mib)
 		disk := &tiertest.Faulty{Durable: m}
 		arena := openRAM(t, 40*mib, ram.Config{})
 		cache := &testCache{t: t, ns: singlePartNamespace(pageBytes), ram: arena}
@@ -359,7 +359,7 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 // After a restart, blocks are served from disk and keep their eviction order.
 func TestRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
+		disk := tiertest.NewMap(100 * pageBytes)
 		arena := openRAM(t, mib, ram.Config{})
 		cache := &testCache{t: t, ns: singlePartNamespace(pageBytes), ram: arena}
 		cache.start(tier.Config{Arena: arena}, disk)
@@ -416,7 +416,7 @@ func TestNamespaceWhileBypassed(t *testing.T) {
 // not passed.
 func TestDirtyBlocksAreFlushedBeforeEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
+		disk := tiertest.NewMap(4 * mib)
 		defer disk.Close()
 
 		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{FlushDelay: time.Hour}, disk)
@@ -441,7 +441,7 @@ func TestDirtyBlocksAreFlushedBeforeEviction(t *testing.T) {
 // A hit in RAM also counts in the disk's eviction policy, so the disk keeps the block.
 func TestHitsInRAMCountOnDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
+		disk := tiertest.NewMap(100 * pageBytes)
 		defer disk.Close()
 
 		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{DiskPolicy: "lru_rev"}, disk)
@@ -485,7 +485,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 	})
 
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
+		disk := tiertest.NewMap(4 * mib)
 		defer disk.Close()
 
 		ns := singlePartNamespace(pageBytes)
@@ -672,7 +672,7 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 
 func TestFinalFlushBeginsBeforeClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 64*mib)
+		disk := tiertest.NewMap(64 * mib)
 		cache := openCache(t, singlePartNamespace(4096), 8*mib, tier.Config{FlushDelay: time.Hour}, disk)
 		hashes := promptHashes(1, 100)
 		cache.putPrefix(hashes)

@@ -144,7 +144,7 @@ func TestPrefillUnderAWriteBudget(t *testing.T) {
 				budget := writebudget.New(driveWrites * wearDiskBytes)
 				disk := tier.Disk{BudgetBytes: wearDiskBytes, WriteBudget: budget}
 				cache := openCache(t, singlePartNamespace(paging.UnitBytes), wearRAMBytes,
-					tier.Config{Disks: []tier.Disk{disk}}, tiertest.NewMap(paging.TierNVMe, wearDiskBytes))
+					tier.Config{Disks: []tier.Disk{disk}}, tiertest.NewMap(wearDiskBytes))
 
 				var prefilled, minimum int
 				start, lastTick := time.Now(), time.Now()

@@ -66,7 +66,7 @@ func startCluster(t *testing.T, nodes int, configure func(*testCluster)) *testCl
 	}
 	tc.Start(nodes, func(n *clustertest.Node) *testNode {
 		if slices.Contains(tc.disklessNodes, n.Index) {
-			n.Disk = tiertest.NewMap(paging.TierNVMe, 0)
+			n.Disk = tiertest.NewMap(0)
 		}
 		return &testNode{Node: n, tc: tc}
 	})

@@ -70,7 +70,6 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 	}
 
 	a.Arena, err = arena.Open(ctx, arena.Config[*memory]{
-		Kind:        paging.TierHBM,
 		Name:        "HBM tier",
 		BudgetBytes: cfg.BudgetBytes,
 		ExtentBytes: cfg.ExtentBytes,

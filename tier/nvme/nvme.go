@@ -239,9 +239,6 @@ func (t *Tier) start() {
 	t.workers.Go(t.lossCheckLoop)
 }
 
-// Kind implements storage.Tier.
-func (t *Tier) Kind() paging.Tier { return paging.TierNVMe }
-
 // How long Close waits for running I/O, normally and on a full disk.
 const (
 	closeTimeout        = 10 * time.Second

@@ -36,9 +36,6 @@ type Ref uint64
 // All methods are safe for concurrent use. After Close, calls that allocate, store or load pages
 // return paging.ErrClosed, Free does nothing, and Usage reports Closed.
 type Tier interface {
-	// Kind identifies the medium.
-	Kind() paging.Tier
-
 	// Free releases refs without blocking on I/O. Zero refs are skipped; others must be freed
 	// exactly once. A Durable lets a concurrent Load finish, and counts the slot as dead until its
 	// record is durably deleted.

@@ -16,7 +16,6 @@ import (
 // rounds each page up to a multiple of paging.UnitBytes when charging its budget. Reopen simulates
 // a restart.
 type Map struct {
-	kind   paging.Tier
 	budget int64
 
 	mu         sync.Mutex
@@ -43,10 +42,10 @@ type mapPage struct {
 
 var _ storage.Durable = (*Map)(nil)
 
-// NewMap returns an empty Map of this kind and budget, in the state Loading.
-func NewMap(kind paging.Tier, budgetBytes int64) *Map {
+// NewMap returns an empty Map with this budget, in the state Loading.
+func NewMap(budgetBytes int64) *Map {
 	return &Map{
-		kind: kind, budget: budgetBytes, next: 1,
+		budget: budgetBytes, next: 1,
 		pages: map[storage.Ref]*mapPage{}, namespaces: map[namespaceKey]*paging.Namespace{},
 	}
 }
@@ -57,13 +56,10 @@ func (m *Map) Reopen() *Map {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return &Map{
-		kind: m.kind, budget: m.budget, next: m.next, pages: m.pages, namespaces: m.namespaces,
+		budget: m.budget, next: m.next, pages: m.pages, namespaces: m.namespaces,
 		used: m.used, pageBytes: m.pageBytes,
 	}
 }
-
-// Kind implements storage.Tier.
-func (m *Map) Kind() paging.Tier { return m.kind }
 
 // checkReadyLocked returns an error unless the Map accepts writes.
 func (m *Map) checkReadyLocked() error {

@@ -13,7 +13,7 @@ func TestMap(t *testing.T) {
 	var last *tiertest.Map
 	tiertest.Run(t, tiertest.Subject{
 		Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tiertest.Driver {
-			last = tiertest.NewMap(paging.TierNVMe, budget)
+			last = tiertest.NewMap(budget)
 			for _, ns := range namespaces {
 				if err := last.PutNamespace(ns, 0); err != nil {
 					t.Fatal(err)

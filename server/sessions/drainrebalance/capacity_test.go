@@ -20,7 +20,7 @@ import (
 func (m *testNode) restartWithDisk(bytes int64) {
 	m.tc.T.Helper()
 	m.Crash()
-	m.Disk = tiertest.NewMap(paging.TierNVMe, bytes)
+	m.Disk = tiertest.NewMap(bytes)
 	m.Start()
 	m.tc.Eventually(time.Minute, "the node to rejoin", func() bool {
 		for _, other := range m.tc.Running(m) {
