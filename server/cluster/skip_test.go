@@ -62,6 +62,22 @@ func TestSaveSkipsWhatAPeerKeepsUntilItIsPopular(t *testing.T) {
 	})
 }
 
+// The holder has disks, but RAM is this tenant's last tier.
+func TestSaveSkipsForARAMOnlyTenant(t *testing.T) {
+	t.Parallel()
+	withHeldPrompt(t, withDisks, func(p *heldPrompt) {
+		for _, node := range p.Nodes {
+			p.check(node.Tiers.SetQuotas(map[string]tier.Quota{"t": {RAMOnly: true}}))
+		}
+		p.req.Hashes = chain(1, 0, promptBlocks)
+		writePrompts(1, 2, p.holder)
+		time.Sleep(5 * time.Second)
+		if stored := p.save(); stored != 0 {
+			p.T.Errorf("stored %d of %d blocks", stored, promptBlocks)
+		}
+	})
+}
+
 // Otherwise the holder would evict a prefix that is in use, and that no other node has.
 func TestHolderLearnsOfUses(t *testing.T) {
 	t.Parallel()
