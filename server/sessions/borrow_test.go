@@ -118,3 +118,35 @@ func TestSessionOutlastsAFailedRead(t *testing.T) {
 		})
 	}
 }
+
+// A mirror stays behind while the only holder of its blocks is cut off, and catches up once that node is back.
+func TestMirrorOutlastsAnUnreachableHolder(t *testing.T) {
+	t.Parallel()
+	const blocks = 20
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		owner, holder, hashes := tc.Nodes[0], tc.Nodes[2], chain(chainA, 0, blocks+1)
+		holder.writePages(hashes[:blocks], 0)
+		time.Sleep(2 * time.Second) // for the claims
+		tc.Net.Isolate(holder.Index, len(tc.Nodes), true)
+		time.Sleep(30 * time.Second)
+
+		owner.mustOpen("s", withMirror)
+		if _, err := owner.append("s", 0, hashes[:blocks]); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(20 * time.Second)
+		if lag := owner.getSession("s").GetMirrorLagBlocks(); lag != blocks {
+			t.Errorf("the mirror is %d blocks behind, want %d", lag, blocks)
+		}
+
+		tc.Net.Heal()
+		time.Sleep(20 * time.Second)
+		owner.writePages(hashes[blocks:], blocks)
+		if _, err := owner.append("s", blocks, hashes[blocks:]); err != nil {
+			t.Fatal(err)
+		}
+		if got := owner.awaitMirror(blocks + 1).countOwned(); got != blocks+1 {
+			t.Errorf("the backup has %d of %d blocks", got, blocks+1)
+		}
+	})
+}

@@ -340,6 +340,13 @@ func (m *mirrorer) copyRange(ctx context.Context, rec *dirstate.Session, node id
 		_, _ = m.tier.MergeSettings(ns, settings) // fails only if no block is here
 		m.cluster.CopySettings(ctx, node, ns, settings)
 	}
+
+	// A block whose holder may return must not count as copied, or only the next recheck would deliver it.
+	if len(missing.unavailable) > 0 {
+		if b := missing.blocks[missing.unavailable[0]]; m.cluster.HasUnreachableHolder(b.Namespace.ID(), b.Hash) {
+			return fmt.Errorf("the node that holds block %d is unreachable: %w", b.Position, paging.ErrUnavailable)
+		}
+	}
 	return nil
 }
 
