@@ -78,7 +78,7 @@ class Options:
         value = self._get(key, default)
         if not isinstance(value, str) and self._prefix + key in self._nested_keys:
             # vLLM parses a dotted flag's value as JSON, which would make the salts 1.1 and 1.10, or 007 and 7, equal.
-            raise InvalidError(f"{self._prefix}{key} was read as {value!r}, not as text; put its value in double quotes")
+            raise InvalidError(f"{self._prefix}{key} was not read as text; put its value in double quotes")
         return str(value)
 
     def number(self, key: str, default: float) -> float:
