@@ -192,6 +192,9 @@ def prefill_table(r: Results, scenarios: Iterable[str], plot: str) -> str:
     def cell(scenario: str, system: str) -> str:
         return format_runs(r.prefill(scenario, system)) if f"{scenario}/{system}" in cases.CASES else ""
 
+    if not any(r.prefill(scenario, system) for scenario in scenarios for system in cases.SYSTEMS):
+        return "These cases have not run with the current method."
+
     rows = [(title, *(cell(scenario, system) for scenario in scenarios)) for system, title in cases.SYSTEMS.items()]
     header = ("Prefill over the minimum", *(name.capitalize() for name in scenarios))
     table = format_table(header, (row for row in rows if any(row[1:])))
@@ -428,9 +431,18 @@ def plot_hit_rate(r: Results) -> Figure:
 
 
 def plot_three_servers(r: Results) -> Figure:
-    figure, panels = plt.subplots(3, 2, figsize=(10, 5.5))
-    for (scenario, systems), axes in zip(cases.THREE_SERVER_SYSTEMS.items(), panels.flat, strict=True):
+    # The windows differ more than the systems, so a case that lacks one must not stand beside a complete one.
+    scenarios = {}
+    for scenario, systems in cases.THREE_SERVER_SYSTEMS.items():
         samples = {cases.SYSTEMS[system]: r.prefill(scenario, system) for system in systems}
+        most_runs = max(map(len, samples.values()))
+        comparable = {title: runs for title, runs in samples.items() if runs and len(runs) == most_runs}
+        if len(comparable) > 1:
+            scenarios[scenario] = comparable
+
+    figure = plt.figure(figsize=(10, 5.5))
+    for position, (scenario, samples) in enumerate(scenarios.items(), 1):
+        axes = figure.add_subplot((len(scenarios) + 1) // 2, 2, position)
         draw_bars(axes, scenario.capitalize(), samples, 2)
         axes.axvline(1, color="black", linestyle=":", linewidth=1)
         axes.margins(x=0.3)
