@@ -285,11 +285,10 @@ func (e *evacuation) run(ctx context.Context) {
 func (e *evacuation) runPasses(ctx context.Context) kvtierv1.LeftCause {
 	fullPasses := 0
 	for range maxExtraPasses + int(e.r.tier.Metrics().Blocks)/maxPassBlocks {
-		// Grants that have found no place would fail the drain at its deadline, so they do not wait for the passes.
-		if e.snapshot().GetRemainingBlocks() > 0 {
-			granted, _ := e.scanGrants()
-			e.placeGrants(ctx, granted)
-		}
+		// Grants that were refused, or whose blocks have arrived since, would fail the drain at its deadline. So they
+		// do not wait for the passes.
+		granted, _ := e.scanGrants()
+		e.placeGrants(ctx, e.unmoved(granted))
 
 		start, timeLeft, finder := time.Now(), e.timeLeft(), e.r.newReplicaFinder()
 		if ctx.Err() != nil || timeLeft <= 0 {

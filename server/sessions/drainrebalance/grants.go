@@ -21,6 +21,7 @@ import (
 const (
 	maxGrantBatchBytes = 1 << 30          // large, because each batch waits for its target's disks
 	arrivalTimeout     = 30 * time.Second // per attempt, for engines to store the prompts that were granted last
+	maxGrantRetries    = 5                // a second apart, at the end of an attempt
 )
 
 // finishGrants places the grants as they are at the end of an attempt. It returns the blocks that are placed, the
@@ -34,8 +35,14 @@ func (e *evacuation) finishGrants(ctx context.Context) (placed []paging.BlockID,
 		}
 	}
 
-	var notes []string
+	// A busy node gets here at its deadline, so no further attempt would follow a brief refusal. For example, a peer
+	// takes no copy of a block that is in the last second of its maximum age.
 	left, storeNote := e.placeGrants(ctx, blocks)
+	for retries := 0; len(left) > 0 && retries < maxGrantRetries && sleep(ctx, time.Second); retries++ {
+		left, storeNote = e.placeGrants(ctx, left)
+	}
+
+	var notes []string
 	if len(left) > 0 {
 		tenants, namespaces := map[string]bool{}, e.r.newReplicaFinder().namespaces
 		for i := range left {
@@ -72,6 +79,13 @@ func (e *evacuation) scanGrants() (blocks, absent []unreplicatedBlock) {
 	return blocks, absent
 }
 
+// unmoved returns those of blocks that neither a peer nor the object store has ever taken.
+func (e *evacuation) unmoved(blocks []unreplicatedBlock) []unreplicatedBlock {
+	return slices.DeleteFunc(slices.Clone(blocks), func(b unreplicatedBlock) bool {
+		return e.backlog.hasMoved(b.id) || e.backlog.outcomeOf(b.id).inStore
+	})
+}
+
 // reportGrants publishes how many granted blocks have not moved, so that a drain that fails at its deadline says so.
 func (e *evacuation) reportGrants(blocks int, reason string) {
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) { p.RemainingBlocks, p.Reason = uint64(blocks), reason })
@@ -80,14 +94,11 @@ func (e *evacuation) reportGrants(blocks int, reason string) {
 // placeGrants hands granted blocks to the peers, or else to the object store. It returns those that nothing has taken,
 // and what the store did. A repeated call copies nothing again, but confirms the grants and passes their renewals on.
 func (e *evacuation) placeGrants(ctx context.Context, blocks []unreplicatedBlock) (left []unreplicatedBlock, _ string) {
-	unmoved := 0
-	for i := range blocks {
-		if !e.backlog.hasMoved(blocks[i].id) && !e.backlog.outcomeOf(blocks[i].id).inStore {
-			unmoved++
-		}
-	}
-	e.reportGrants(unmoved, "grants were still moving")
-	defer func() { e.reportGrants(len(left), "no other node has accepted the grants; check the tenants' quotas") }()
+	e.reportGrants(len(e.unmoved(blocks)), "grants were still moving")
+	defer func() {
+		e.reportGrants(len(e.unmoved(left)),
+			"no other node has accepted the grants; check the tenants' quotas, kvtier nodes and kvtier tiers")
+	}()
 	if len(blocks) == 0 {
 		return nil, ""
 	}

@@ -160,6 +160,33 @@ func TestDrainFailsWithUnplacedGrants(t *testing.T) {
 	}
 }
 
+// A busy node confirms its grants for the last time at the deadline.
+func TestBriefRefusalOfGrantsDoesNotFailADrain(t *testing.T) {
+	t.Parallel()
+	withGrants(t, 3, 0, func(t *testing.T, drained *testNode, peers []*testNode) {
+		const deadlineMs = 14_000
+		drained.put(2, 500)
+		options := &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: deadlineMs}
+		plan := peers[0].startDrain(drained, options)
+
+		time.Sleep(deadlineMs*time.Millisecond - time.Second)
+		for _, m := range peers {
+			for _, b := range m.Tiers.GrantedBlocks() {
+				m.Tiers.EndGrants([]paging.BlockID{b.ID})
+			}
+		}
+		for range 9000 {
+			peers[0].Tiers.SetDraining(true) // the node resets this once a second
+			peers[1].Tiers.SetDraining(true)
+			time.Sleep(time.Millisecond)
+		}
+		peers[0].waitForPlanState(plan, planDone)
+		if got := len(peers[0].grants()) + len(peers[1].grants()); got < grantedBlocks {
+			t.Errorf("the peers have %d grants, want %d", got, grantedBlocks)
+		}
+	})
+}
+
 func TestOnlyHitsRenewAMovedGrant(t *testing.T) {
 	t.Parallel()
 	withGrants(t, 3, 4, func(t *testing.T, drained *testNode, peers []*testNode) {
