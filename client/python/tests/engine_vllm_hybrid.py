@@ -101,7 +101,7 @@ def test_loads_leave_room_for_copies_of_their_states(
 ) -> None:
     model = [*[Layer("mamba")] * recurrent_groups, Layer("mla", 32)]
     engine = hybrid(node, model, engine={"num_gpu_blocks_override": gpu_blocks, "max_model_len": 420})
-    prompts = [prompt(100, seed) for seed in range(6)]
+    prompts = [prompt(110, seed) for seed in range(6)]
     for tokens in prompts:
         engine.run(tokens)
     engine.clear_vllm_cache()
@@ -112,7 +112,7 @@ def test_loads_leave_room_for_copies_of_their_states(
         tracked = engine.connector_scheduler._requests.values()
         engine.step_until(lambda: any(t.match and t.match.prefix for t in tracked))  # until vLLM refuses a load
     engine.drain()
-    assert [engine.first_computed[request.request_id] for request in requests] == [96] * len(prompts)
+    assert [engine.first_computed[request.request_id] for request in requests] == [108] * len(prompts)
 
 
 @pytest.mark.parametrize(("dcp", "unit", "hit"), [(1, None, 160), (1, UNIT, 160), (2, None, 128), (2, UNIT, 128)])
