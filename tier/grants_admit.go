@@ -33,7 +33,7 @@ const (
 	RefusedSpace               // the tenant's share of the last tier, or of the index, is granted
 	RefusedWriteBudget         // no disk may write the blocks today
 	RefusedDisks               // the disks are loading, failing, or behind with earlier grants
-	RefusedDraining            // the node is draining or drained
+	RefusedDraining            // the node is draining or drained, or may be
 	RefusedSaltShare           // the requests with this salt hold their share of the tenant's grants
 	NumRefusals
 )

@@ -1,6 +1,7 @@
 package tier_test
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"testing"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 	"github.com/kvtier/kvtier/tier/writebudget"
 )
@@ -260,6 +262,24 @@ func TestAdmitsSpill(t *testing.T) {
 			offer.Generation++
 			if got, err := cache.Cluster().AdmitsSpill(offer); got || !errors.Is(err, paging.ErrUnknownNamespace) {
 				t.Errorf("%s: an offer from another generation got %v, %v", test.name, got, err)
+			}
+		})
+	}
+}
+
+// Write-back starts only when RAM is half full, so a healthy node can have about that much of a backlog.
+func TestOnlyALaggingDiskRefusesSpills(t *testing.T) {
+	for dirtyBlocks, want := range map[int]bool{176: true, 240: false} {
+		synctest.Test(t, func(t *testing.T) {
+			disk := &tiertest.Faulty{Durable: tiertest.NewMap(16 << 20)}
+			disk.SetStore(func(context.Context, []storage.Page) error { time.Sleep(time.Second); return nil })
+			cache := openCache(t, singlePartNamespace(4096), 256*4096, tier.Config{}, disk)
+			cache.putPrefix(promptHashes(1, dirtyBlocks))
+			synctest.Wait()
+
+			got, err := cache.Cluster().AdmitsSpill(cache.offerOf(promptHashes(2, 8), time.Hour))
+			if got != want || err != nil {
+				t.Errorf("with %d of 256 blocks dirty: got %v, %v; want %v", dirtyBlocks, got, err, want)
 			}
 		})
 	}
