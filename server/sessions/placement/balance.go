@@ -8,7 +8,7 @@ import (
 )
 
 // PlanRebalance plans migrations from nodes above their fair share to nodes below it. Shares of
-// bytes and hot sessions are proportional to capacity, and shares of hit traffic to bandwidth.
+// bytes and hot sessions are proportional to capacity, and those of hit traffic are equal.
 // Nothing moves unless a node exceeds its share by Options.Slack.
 //
 // Without weights, it first evens out the sessions in use, because only they bring load with them. It then evens

@@ -23,7 +23,7 @@ type ledger struct {
 	order targetHeap       // the targets, least loaded first
 
 	// Totals over the eligible targets, computed by recomputeShares.
-	total struct{ bytes, hot, traffic, budget, bandwidth int64 }
+	total struct{ bytes, hot, traffic, budget, targets int64 }
 }
 
 // nodeEntry is the projected state of one node.
@@ -129,14 +129,14 @@ func (l *ledger) recomputeShares() {
 	l.total.hot = 0
 	l.total.traffic = 0
 	l.total.budget = 0
-	l.total.bandwidth = 0
+	l.total.targets = 0
 	for i := range l.nodes {
 		if e := &l.nodes[i]; e.isTarget {
 			l.total.bytes += e.bytes
 			l.total.hot += e.hot
 			l.total.traffic += e.traffic
 			l.total.budget += e.usage.Budget.Sum()
-			l.total.bandwidth += bandwidthOf(e.usage)
+			l.total.targets++
 		}
 	}
 
@@ -152,19 +152,11 @@ func (l *ledger) recomputeShares() {
 	heap.Init(&l.order)
 }
 
-// bandwidthOf returns a node's bandwidth in bytes per second, or a default if it is unknown.
-func bandwidthOf(n *NodeUsage) int64 {
-	if n.BytesPerSecond > 0 {
-		return n.BytesPerSecond
-	}
-	return topology.DefaultBytesPerSecond
-}
-
 // Minimum denominators for load, so that tiny shares do not turn noise into imbalance.
 const (
 	minFairFill        = 0.02 // of a node's budget
 	minFairHotSessions = 5    // sessions
-	minFairTraffic     = 0.01 // of a node's bandwidth
+	minFairTraffic     = 1e7  // bytes per second
 )
 
 // loadWithout returns the load that a node would have after one of its sessions has left.
@@ -181,12 +173,10 @@ func (l *ledger) loadWithout(e *nodeEntry, s *SessionUsage) float64 {
 func (l *ledger) loadWith(e *nodeEntry, bytes, hot, traffic int64) float64 {
 	w := &l.opts.Weights
 	budget := float64(e.usage.Budget.Sum())
-	bandwidth := float64(bandwidthOf(e.usage))
 	share := budget / max(1, float64(l.total.budget))
-	bandwidthShare := bandwidth / max(1, float64(l.total.bandwidth))
 	load := w.Bytes*excess(bytes, float64(l.total.bytes)*share, minFairFill*budget) +
 		w.HotSessions*excess(hot, float64(l.total.hot)*share, minFairHotSessions) +
-		w.HitTraffic*excess(traffic, float64(l.total.traffic)*bandwidthShare, minFairTraffic*bandwidth)
+		w.HitTraffic*excess(traffic, float64(l.total.traffic)/float64(max(1, l.total.targets)), minFairTraffic)
 	return load / (w.Bytes + w.HotSessions + w.HitTraffic)
 }
 

@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -39,22 +40,16 @@ type UnplacedData struct {
 
 // estimateDuration sets ExpectedDuration to the transfer time of the busiest node.
 func (p *Plan) estimateDuration(l *ledger) {
-	// A transfer occupies both of its nodes.
+	if len(p.Migrations) == 0 || l.opts.BytesPerSecond == 0 {
+		return
+	}
+
+	// A transfer occupies both of its nodes, and nodes transfer in parallel.
 	transferred := make([]int64, len(l.nodes))
 	for _, m := range p.Migrations {
 		transferred[l.index[m.From]] += m.Bytes
 		transferred[l.index[m.To]] += m.Bytes
 	}
-
-	// Nodes transfer in parallel, so the slowest one determines the duration.
-	for i, bytes := range transferred {
-		bytesPerSecond := l.usage.Nodes[i].BytesPerSecond
-		if limit := l.opts.BytesPerSecond; limit > 0 && (bytesPerSecond == 0 || limit < bytesPerSecond) {
-			bytesPerSecond = limit
-		}
-		if bytes > 0 && bytesPerSecond > 0 {
-			p.ExpectedDuration = max(p.ExpectedDuration,
-				time.Duration(float64(bytes)/float64(bytesPerSecond)*float64(time.Second)).Round(time.Millisecond))
-		}
-	}
+	seconds := float64(slices.Max(transferred)) / float64(l.opts.BytesPerSecond)
+	p.ExpectedDuration = time.Duration(seconds * float64(time.Second)).Round(time.Millisecond)
 }

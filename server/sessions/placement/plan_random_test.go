@@ -18,9 +18,7 @@ func randomUsage(rng *rand.Rand, nodes, sessions int) *Usage {
 
 	// Each TierBytes lists HBM, RAM and NVMe. A random factor of 0 leaves a tier or a rate empty.
 	for i := range nodes {
-		node := NodeUsage{
-			ID: ids.NodeID{byte(i), byte(i >> 8)}, Status: topology.Up, BytesPerSecond: int64(rng.IntN(3)) * 1e9,
-		}
+		node := NodeUsage{ID: ids.NodeID{byte(i), byte(i >> 8)}, Status: topology.Up}
 		node.Budget = TierBytes{int64(rng.IntN(2)) << 20, (1 + int64(rng.IntN(4))) << 22, int64(rng.IntN(3)) << 24}
 		if rng.IntN(10) == 0 {
 			node.Status = []topology.NodeStatus{topology.Draining, topology.Down, topology.Departed}[rng.IntN(3)]
@@ -225,10 +223,9 @@ func largeClusterUsage(nodes, sessions int) *Usage {
 
 	for i := range nodes {
 		usage.Nodes = append(usage.Nodes, NodeUsage{
-			ID:             ids.NodeID{byte(i), byte(i >> 8)},
-			Status:         topology.Up,
-			Budget:         TierBytes{0, 512 << 30, 8 << 40},
-			BytesPerSecond: 5e9,
+			ID:     ids.NodeID{byte(i), byte(i >> 8)},
+			Status: topology.Up,
+			Budget: TierBytes{0, 512 << 30, 8 << 40},
 		})
 	}
 

@@ -125,8 +125,6 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 					node.Status = topology.Draining
 				case "down":
 					node.Status = topology.Down
-				case "bytes-per-sec":
-					node.BytesPerSecond = atoi(t, value)
 				case "hit-bytes-per-sec":
 					node.HitBytesPerSecond = atoi(t, value)
 				case "unreplicated":

@@ -47,8 +47,6 @@ type NodeUsage struct {
 	FreeBytes         int64 // in its last tier
 	SessionBytes      int64 // of its sessions' blocks, counting each block once
 	UnreplicatedBytes int64 // of the blocks that no other node holds, within sessions or not
-
-	BytesPerSecond    int64 // link bandwidth; 0 if unknown
 	HitBytesPerSecond int64 // hit throughput, including that of its sessions
 }
 
@@ -106,7 +104,7 @@ type Options struct {
 	// MaxMigrations and MaxBytes truncate the plan. 0 means unlimited.
 	MaxMigrations int
 	MaxBytes      int64
-	// BytesPerSecond caps each node's bandwidth in the duration estimate. 0 means no cap.
+	// BytesPerSecond is each node's bandwidth, for the duration estimate. 0 means unknown.
 	BytesPerSecond int64
 	// HasObjectStore lets a drain proceed without a target.
 	HasObjectStore bool
