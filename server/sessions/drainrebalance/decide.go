@@ -54,8 +54,9 @@ type observation struct {
 	sessions sessionCount
 	// evacuationStatus is the progress of the latest evacuation attempt, if known.
 	evacuationStatus *kvtierv1.EvacuateResponse
-	stalledRounds    int    // consecutive rounds without progress
-	reason           string // the last migration failure of an earlier round
+	silentFor        time.Duration // how long the requests for that progress have been failing
+	stalledRounds    int           // consecutive rounds without progress
+	reason           string        // the last migration failure of an earlier round
 	// blockedFor is the time since sessions.backups plus sessions.awaitingTakeover last decreased.
 	blockedFor time.Duration
 }
@@ -120,10 +121,10 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	isEnding := d.newState == planDone || d.newState == planFailed
 
 	// The deadline is measured on the directory's clock, so that it survives a change of leader. A drain that has kept
-	// its promises by then does not fail.
+	// its promises by then does not fail. It may have no result yet, because a leader that is drained hands the plan over.
 	deadlineMs := int64(p.GetOptions().GetDeadlineMs())
 	overdue := time.Duration(obs.nowMillis-p.GetStartedUnixMs()-deadlineMs) * time.Millisecond
-	isAnswering := result != nil || overdue < 2*callTimeout
+	isAnswering := obs.silentFor < nodeDownTimeout
 	isWindingUp := d.evacuate && isAnswering && result.GetRemainingBlocks() == 0 && overdue < windUpTimeout
 	if deadlineMs > 0 && overdue >= 0 && !isEnding && !isWindingUp {
 		cause := joinNotes(d.status, lastFailureReason(p, obs.reason))
@@ -401,6 +402,9 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 	case result == nil || !result.GetEnded():
 		d.evacuate = true
 		d.status = "offering blocks to the other nodes"
+		if obs.silentFor >= callTimeout {
+			d.status = "the node does not answer the leader; see kvtier nodes"
+		}
 	case result.GetRemainingBlocks() == 0 && obs.sessions.backups > 0:
 		d.awaitBackups(obs)
 	case result.GetRemainingBlocks() == 0:

@@ -106,6 +106,26 @@ func TestMigrationWhoseTargetIsDown(t *testing.T) {
 	}
 }
 
+// An overdue drain ends only when its node has stopped answering, or has used up the time to count what it leaves.
+func TestOverdueDrain(t *testing.T) {
+	node := ids.NodeID{1}
+	p := &dirstate.Plan{Kind: drainKind, Node: node[:], State: planRunning, Options: &kvtierv1.PlanOptions{DeadlineMs: 1}}
+	for _, c := range []struct {
+		overdue, silentFor time.Duration
+		wantFailure        string
+	}{
+		{time.Minute, 0, ""},
+		{time.Minute, callTimeout, ""},
+		{time.Minute, nodeDownTimeout, "the node does not answer the leader"},
+		{windUpTimeout, 0, "offering blocks"},
+	} {
+		d := decide(p, &observation{node: allNodesUp, nowMillis: 1 + c.overdue.Milliseconds(), silentFor: c.silentFor})
+		if d.evacuate != (c.wantFailure == "") || !strings.Contains(d.reason, c.wantFailure) {
+			t.Errorf("%+v: got %+v", c, d)
+		}
+	}
+}
+
 // A drain waits until other nodes have taken over the session backups that the drained node keeps.
 // After handoverTimeout, it fails with a reason that says why they have not.
 func TestBackupsBlockDrain(t *testing.T) {

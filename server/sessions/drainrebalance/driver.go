@@ -55,6 +55,7 @@ type driver struct {
 	retireStart        time.Time                  // when the transfer of the node's Raft vote was first requested
 	evacuationStatus   *kvtierv1.EvacuateResponse // latest report of the current attempt, or nil
 	lastReport         time.Time                  // when an attempt was last started or polled; zero if its age is unknown
+	silentSince        time.Time                  // since when those calls have failed; zero if the last one succeeded
 	samples            []rateSample               // for the reported throughput
 	blockingCount      sessionCount               // cached by blockingSessions
 	countedAt          time.Time                  // zero if blockingCount is stale
@@ -285,6 +286,9 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		stalledRounds:    d.stalledRounds,
 		reason:           d.lastFailure,
 		evacuationStatus: d.evacuationStatus,
+	}
+	if !d.silentSince.IsZero() {
+		obs.silentFor = time.Since(d.silentSince)
 	}
 
 	// Take one snapshot of the nodes and the clock, so that decide sees a consistent view.
@@ -608,15 +612,18 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 	}
 
 	// After a failed call, the next iteration asks again.
-	if resp, err := d.r.requestEvacuation(ctx, toNodeID(p.GetNode()), req); err == nil {
-		if resp.GetAttempt() > d.attempt { // started by a previous leader, or restarted with new options
-			d.attempt = resp.GetAttempt()
-		}
-		d.evacuationStatus = resp
-		d.evacuatedBytes = max(d.evacuatedBytes, evacuatedBytes(resp))
-		if !d.lastReport.IsZero() || !resp.GetEnded() { // an attempt first seen as ended may be arbitrarily old
-			d.lastReport = time.Now()
-		}
+	resp, err := d.r.requestEvacuation(ctx, toNodeID(p.GetNode()), req)
+	if err != nil {
+		d.silentSince = cmp.Or(d.silentSince, time.Now())
+		return
+	}
+
+	// A later attempt was started by a previous leader, or restarted with new options.
+	d.attempt = max(d.attempt, resp.GetAttempt())
+	d.evacuationStatus, d.silentSince = resp, time.Time{}
+	d.evacuatedBytes = max(d.evacuatedBytes, evacuatedBytes(resp))
+	if !d.lastReport.IsZero() || !resp.GetEnded() { // an attempt first seen as ended may be arbitrarily old
+		d.lastReport = time.Now()
 	}
 }
 

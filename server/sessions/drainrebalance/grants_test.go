@@ -160,31 +160,42 @@ func TestDrainFailsWithUnplacedGrants(t *testing.T) {
 	}
 }
 
-// A busy node confirms its grants for the last time at the deadline.
+// A busy node confirms its grants for the last time at the deadline. If it is the leader, its successor ends the drain
+// well after that.
 func TestBriefRefusalOfGrantsDoesNotFailADrain(t *testing.T) {
 	t.Parallel()
-	withGrants(t, 3, 0, func(t *testing.T, drained *testNode, peers []*testNode) {
-		const deadlineMs = 14_000
-		drained.put(2, 500)
-		options := &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: deadlineMs}
-		plan := peers[0].startDrain(drained, options)
-
-		time.Sleep(deadlineMs*time.Millisecond - time.Second)
-		for _, m := range peers {
-			for _, b := range m.Tiers.GrantedBlocks() {
-				m.Tiers.EndGrants([]paging.BlockID{b.ID})
+	for _, isLeader := range []bool{false, true} {
+		withGrants(t, 4, 0, func(t *testing.T, drained *testNode, peers []*testNode) {
+			const deadlineMs = 14_000
+			options := &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: deadlineMs}
+			if isLeader {
+				drained = drained.tc.Leader()
+				peers = drained.tc.Running(drained)
+				drained.putGranted(1, grantedBlocks)
+				options.NodeBytesPerSecond /= 2 // a peer has the granted blocks already
 			}
-		}
-		for range 9000 {
-			peers[0].Tiers.SetDraining(true) // the node resets this once a second
-			peers[1].Tiers.SetDraining(true)
-			time.Sleep(time.Millisecond)
-		}
-		peers[0].waitForPlanState(plan, planDone)
-		if got := len(peers[0].grants()) + len(peers[1].grants()); got < grantedBlocks {
-			t.Errorf("the peers have %d grants, want %d", got, grantedBlocks)
-		}
-	})
+			drained.put(2, 500)
+			plan := peers[0].startDrain(drained, options)
+
+			time.Sleep(deadlineMs*time.Millisecond - time.Second)
+			for _, m := range peers {
+				for _, b := range m.Tiers.GrantedBlocks() {
+					m.Tiers.EndGrants([]paging.BlockID{b.ID})
+				}
+			}
+			for range 9000 {
+				for _, m := range peers {
+					m.Tiers.SetDraining(true) // the node resets this once a second
+				}
+				time.Sleep(time.Millisecond)
+			}
+
+			peers[0].waitForPlanState(plan, planDone)
+			if got := len(peers[0].grants()) + len(peers[1].grants()) + len(peers[2].grants()); got < grantedBlocks {
+				t.Errorf("the peers have %d grants, want %d", got, grantedBlocks)
+			}
+		})
+	}
 }
 
 func TestOnlyHitsRenewAMovedGrant(t *testing.T) {
