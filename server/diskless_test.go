@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
@@ -208,6 +209,23 @@ func TestDisklessMemberIsDrainedAndRestarted(t *testing.T) {
 			t.Errorf("the session is on %s", info.OwnerName)
 		}
 	})
+}
+
+// Without its peer, the restarted node's replica cannot show that it has been drained.
+func TestDrainedMemberGrantsNothingAfterARestart(t *testing.T) {
+	testutil.SkipIfShort(t)
+	t.Parallel()
+	peer := startMember(t, "peer", "", withoutDisks)
+	n := startMember(t, "drained", peer.PeerAddr(), withoutDisks)
+	n.drainToPeers(t)
+	n.stop(t)
+	peer.stop(t)
+
+	n = openMember(t, n.Config)
+	got, err := n.c.Grant(t.Context(), n.register(t, "m", 4096), blockHashes(0, 20), time.Hour)
+	if got.Refusal != "draining" {
+		t.Errorf("Grant = %+v, %v; want the refusal of a draining node", got, err)
+	}
 }
 
 // Without a drain, a session keeps its hashes, and its pages only if it is mirrored.

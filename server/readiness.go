@@ -78,6 +78,7 @@ func (r *readiness) findNotReadyReason(ctx context.Context, node *cluster.Node, 
 	if !node.CaughtUp() {
 		return reasonReplicaBehind
 	}
+	node.FollowCordon()
 	if err := node.FollowVersion(); err != nil {
 		return err.Error()
 	}

@@ -315,6 +315,9 @@ func (s *Server) findCluster(ctx context.Context) error {
 // rejoinCluster starts a restarted member, and returns once it may serve its cache. A large directory
 // keeps loading after that, provided that the node knows every purge without it.
 func (s *Server) rejoinCluster(ctx context.Context) error {
+	// Only a current replica shows whether the node has been drained, and nobody would move a later grant from it.
+	s.tiers.hier.SetDraining(true)
+
 	m, started := &s.member, make(chan struct{})
 	s.workers.Go(func() {
 		if err := s.startClusterMember(s.ctx, nil); err == nil {

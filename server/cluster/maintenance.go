@@ -31,6 +31,10 @@ const (
 	// cutOffTimeout is how long a node's link to the leader must fail before the node is marked down. It
 	// leaves the leader time to hand over to a voter that the node can reach.
 	cutOffTimeout = 15 * time.Second
+
+	// cordonTimeout is how long a restarted node refuses grants while its replica is behind. After that it trusts
+	// the replica, so that a lost quorum does not disable grants.
+	cordonTimeout = time.Minute
 )
 
 // announcer schedules namespace announcements. Every node periodically renews its namespaces in the
@@ -108,18 +112,21 @@ func (n *Node) announceLoop() {
 }
 
 // maintenanceLoop runs until Close. It rejoins the cluster if this node was removed, follows the
-// cluster version, and runs the leader's periodic work while this node is the leader.
+// cluster version and the node's cordon, and runs the leader's periodic work while this node is the leader.
 func (n *Node) maintenanceLoop() {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
 
 	var versionErr error
-	for {
+	for started := time.Now(); ; {
 		select {
 		case <-n.ctx.Done():
 			return
 		case now := <-tick.C:
 			n.rejoinIfRemoved()
+			if n.CaughtUp() || now.Sub(started) >= cordonTimeout {
+				n.FollowCordon()
+			}
 			err := n.FollowVersion()
 			if err != nil && versionErr == nil {
 				n.log.Warn("this node keeps writing the formats of its previous version; retrying", "error", err)
@@ -131,6 +138,14 @@ func (n *Node) maintenanceLoop() {
 			}
 		}
 	}
+}
+
+// FollowCordon makes the tiers refuse grants if the replica shows this node as cordoned, and accept them otherwise.
+func (n *Node) FollowCordon() {
+	n.Directory().Read(func(s *dirstate.State) {
+		isCordoned, _ := s.NodeCordoned(n.cfg.ID)
+		n.tier.Load().SetDraining(isCordoned)
+	})
 }
 
 // propose commits a directory command, waiting at most proposeTimeout.
