@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -277,17 +278,32 @@ func (u *upgradeCluster) grantPrompts() {
 	}
 }
 
+// grantTokens returns the sum of a metric kvtier_grant_NAME over some nodes.
+func (r *rolloutCluster) grantTokens(name string, nodes ...int) (sum int) {
+	pattern := regexp.MustCompile(`(?m)^kvtier_grant_` + name + `\{tenant="default"\} (\d+)$`)
+	for _, i := range nodes {
+		resp, err := http.Get("http://" + r.Nodes[i].Daemon.ReadyField("metrics") + "/metrics")
+		r.must(err)
+		text, err := io.ReadAll(resp.Body)
+		r.must(errors.Join(err, resp.Body.Close()))
+
+		match := pattern.FindSubmatch(text)
+		if match == nil {
+			r.t.Fatalf("%s lacks the metric kvtier_grant_%s", harness.NodeName(i), name)
+		}
+		tokens, err := strconv.Atoi(string(match[1]))
+		r.must(err)
+		sum += tokens
+	}
+	return sum
+}
+
 // checkGrants checks that each node still has the grants of grantPrompts.
 func (u *upgradeCluster) checkGrants() {
 	for i := range u.Nodes {
-		resp, err := http.Get("http://" + u.Nodes[i].Daemon.ReadyField("metrics") + "/metrics")
-		u.must(err)
-		text, err := io.ReadAll(resp.Body)
-		u.must(errors.Join(err, resp.Body.Close()))
-		for _, want := range []string{`held_tokens{tenant="default"} 160`, `broken_tokens_total{tenant="default"} 0`} {
-			if !strings.Contains(string(text), want) {
-				u.t.Errorf("%s lacks the metric kvtier_grant_%s", harness.NodeName(i), want)
-			}
+		held, broken := u.grantTokens("held_tokens", i), u.grantTokens("broken_tokens_total", i)
+		if held != 160 || broken != 0 {
+			u.t.Errorf("%s holds %d of 160 granted tokens, and has broken %d", harness.NodeName(i), held, broken)
 		}
 	}
 }

@@ -1,0 +1,92 @@
+//go:build e2e && upgrade
+
+package e2e
+
+import (
+	"os/exec"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/workload"
+	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
+)
+
+// Under a leader of each release, a full, busy node of each release is drained. The drain may fail, but the cluster
+// keeps its sessions and grants.
+func TestUpgradeWithDrainsInAMixedCluster(t *testing.T) {
+	released := releasedBuild(t)
+	b := startBusyCluster(t, 15, released.program)
+	leader := b.awaitHealthy()
+	older, newer := nextNode(leader, 1), nextNode(leader, 2)
+
+	b.restartWith(newer, currentBuild)
+	b.drainUnder(released, older)
+	b.drainUnder(released, newer)
+
+	// Only nodes of the current release can succeed the leader.
+	b.restartWith(older, currentBuild)
+	b.restartWith(leader, released)
+	b.drainUnder(currentBuild, leader)
+	b.drainUnder(currentBuild, 3-leader-b.awaitHealthy()) // the third node
+	b.finish()
+}
+
+// restartWith restarts a node, without a drain.
+func (b *busyCluster) restartWith(node int, with build) {
+	b.must(harness.StopDaemon(b.t.Context(), b.Nodes[node].Daemon))
+	b.Nodes[node].Config.Program = with.program
+	b.must(b.start(node))
+	b.awaitReady(node)
+	b.expectCLIOn(node, cliSucceeds, "3 of 3 healthy", "health", "--wait")
+
+	// A peer's spills would not fill the node, because they stop at its reserve.
+	filler := make([]paging.BlockHash, 2*maxConversationBlocks)
+	for range 6 {
+		for i := range filler {
+			filler[i] = workload.TraceBlock(b.oneOffBlocks.Add(1))
+		}
+		testutil.EventuallyWithin(b.t, repairTimeout, "filling the node",
+			func() bool { return b.write(b.t.Context(), node, filler, 0 /* cached */) == nil })
+	}
+}
+
+// drainUnder grants a prompt on a node, drains the node under a leader of the given build, and returns it to service.
+func (b *busyCluster) drainUnder(leaderBuild build, node int) {
+	name, socket := harness.NodeName(node), b.Nodes[node].Daemon.Socket()
+	if leader := b.awaitHealthy(); b.Nodes[leader].Config.Program != leaderBuild.program {
+		b.t.Fatalf("the leader, %s, does not run %v", harness.NodeName(leader), leaderBuild.version)
+	}
+
+	prompt := make([]paging.BlockHash, 10)
+	for i := range prompt {
+		prompt[i] = workload.TraceBlock(b.oneOffBlocks.Add(1))
+	}
+	testutil.EventuallyWithin(b.t, repairTimeout, "a grant", func() bool {
+		got, _ := b.engines[node].Grant(b.t.Context(), b.ns, prompt, time.Hour)
+		return got.Lifetime == time.Hour
+	})
+	b.must(b.write(b.t.Context(), node, prompt, 0 /* cached */))
+	granted := b.grantTokens("held_tokens", 0, 1, 2)
+
+	output, err := exec.CommandContext(b.t.Context(), currentBuild.program,
+		"drain", name, "--deadline", "20s", "--socket", socket).CombinedOutput()
+	b.t.Logf("the drain of %s under %v: %v\n%s", name, leaderBuild.version, err, output[max(0, len(output)-600):])
+
+	// After a failure, the node stays, and so may its grants.
+	holders := []int{nextNode(node, 1), nextNode(node, 2)}
+	if err != nil {
+		holders = append(holders, node)
+	}
+	if held := b.grantTokens("held_tokens", holders...); held < granted {
+		b.t.Errorf("%d of %d granted tokens are left", held, granted)
+	}
+	testutil.EventuallyWithin(b.t, repairTimeout, "a hit on the granted prompt", func() bool {
+		hits, _ := b.readPrefix(b.t.Context(), holders[0], prompt)
+		return hits == len(prompt)
+	})
+
+	b.expectCLIOn(node, cliSucceeds, "", "undrain", name)
+	b.awaitTurns()
+}
