@@ -109,7 +109,12 @@ func TestMigrationWhoseTargetIsDown(t *testing.T) {
 // An overdue drain ends only when its node has stopped answering, or has used up the time to count what it leaves.
 func TestOverdueDrain(t *testing.T) {
 	node := ids.NodeID{1}
-	p := &dirstate.Plan{Kind: drainKind, Node: node[:], State: planRunning, Options: &kvtierv1.PlanOptions{DeadlineMs: 1}}
+	p := &dirstate.Plan{
+		Kind:    drainKind,
+		Node:    node[:],
+		State:   planRunning,
+		Options: &kvtierv1.PlanOptions{DeadlineMs: 1},
+	}
 	for _, c := range []struct {
 		overdue, silentFor time.Duration
 		wantFailure        string
