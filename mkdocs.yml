@@ -51,6 +51,7 @@ nav:
       - guides/prompt-caching.md
       - guides/routers.md
       - guides/kubernetes.md
+      - guides/measure.md
       - guides/capacity.md
       - guides/traces.md
   - Benchmarks: benchmarks.md

@@ -124,36 +124,51 @@ def test_vllm(node: Node) -> None:
     assert second == (cached_tokens, length, answer)
 
 
-def test_quick_start(tmp_path: Path) -> None:
-    """Runs the page's commands as written, except the installation, which `make engines` has done."""
+def shell_blocks(page: str) -> list[str]:
+    return re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+
+
+def run_steps(steps: list[str], directory: Path, log: Path) -> str:
+    """Run a page's commands, which download the example model, in one shell. Return their output."""
     try:
         example.pretrained()
     except ConnectionError as e:
         pytest.skip(str(e))
 
-    page = (ROOT / "docs/quickstart.md").read_text()
-    install, *steps = re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    requirements = re.search(r"uv pip install (.*) bin/wheel/\*\.whl", install)
-    assert requirements[1] in (ROOT / ".ci/make/tools.mk").read_text()
-
     path = f"{Path(BINARY).parent}:{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = {name: value for name, value in os.environ.items() if not name.startswith(("KVTIER_", "VLLM_"))}
     env |= {"PATH": path, "VLLM_NO_USAGE_STATS": "1"}
-    log = tmp_path / "log"
     with log.open("w") as out:
         command = ["bash", "-ec", "".join(steps)]
-        shell = subprocess.Popen(command, cwd=ROOT, env=env, stdout=out, stderr=out, start_new_session=True)
+        shell = subprocess.Popen(command, cwd=directory, env=env, stdout=out, stderr=out, start_new_session=True)
     try:
         assert shell.wait(1800) == 0, log.read_text()
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
+    return log.read_text()
 
-    output = log.read_text()
+
+def test_quick_start(tmp_path: Path) -> None:
+    """Runs the page's commands as written, except the installation, which `make engines` has done."""
+    page = (ROOT / "docs/quickstart.md").read_text()
+    install, *steps = shell_blocks(page)
+    requirements = re.search(r"uv pip install (.*) bin/wheel/\*\.whl", install)
+    assert requirements[1] in (ROOT / ".ci/make/tools.mk").read_text()
+
+    output = run_steps(steps, ROOT, tmp_path / "log")
     hits = r"\d+ of \d+ prompt tokens were cached|kvtier: adding .*|kvtier: \w+ tokens were served from the cache"
     assert re.findall(hits, output) == re.findall(hits, page), output
     cold, restarted, _ = re.findall(r"answer: (.*)", output)
     assert restarted == cold
+
+
+def test_measure_guide(tmp_path: Path) -> None:
+    """Runs the page's commands as written. The audits are random, so the counts vary a little."""
+    output = run_steps(shell_blocks((ROOT / "docs/guides/measure.md").read_text()), tmp_path, tmp_path / "log")
+    assert re.findall(r"Successful requests: +(\d+)", output) == ["40", "40"], output
+    alone, with_kvtier = map(float, re.findall(r'source="local_compute"} (\S+)', output))
+    assert with_kvtier < 0.6 * alone, output
 
 
 @pytest.mark.parametrize("script", ["transformers_demo.py", "vllm_demo.py"])
