@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/container"
 )
 
 // This file keeps a log of recently removed blocks, so that an operator can find out why a block
@@ -41,8 +42,9 @@ const historySize = 1_000_000
 
 // history records recent removals, at 16 bytes each. Guarded by the indexLock.
 type history struct {
-	entries []historyEntry // a ring buffer once full
-	next    int
+	// A slice would be copied under the lock whenever it grows, which takes up to tens of milliseconds.
+	entries container.Table[historyEntry] // a ring buffer once full
+	newest  uint32                        // row of the latest entry
 }
 
 // historyEntry records one removal, or one lease revocation if cause is RemovalLeaseLost.
@@ -67,13 +69,11 @@ func removalReasonOf(b *block, evicted bool) RemovalReason {
 
 // append adds an entry, overwriting the oldest if the history is full.
 func (h *history) append(key uint64, cause RemovalReason) {
-	e := historyEntry{key: key, at: nowSeconds(), cause: cause}
-	if len(h.entries) < historySize {
-		h.entries = append(h.entries, e)
-		return
+	if h.entries.Len() < historySize {
+		h.entries.Alloc(1)
 	}
-	h.entries[h.next] = e
-	h.next = (h.next + 1) % historySize
+	h.newest = h.newest%historySize + 1
+	*h.entries.At(h.newest) = historyEntry{key: key, at: nowSeconds(), cause: cause}
 }
 
 // historyBatchSize is the number of entries that History scans per lock hold.
@@ -105,11 +105,13 @@ func (h *Hierarchy) History(
 		historyByKey[h.catalog.index.hash(n.num, &hashes[i])] = &blockHistory{}
 	}
 
+	entries := &h.catalog.history.entries
 	for start, end := 0, 1; start < end; start += historyBatchSize {
 		h.mu.Lock()
-		end = len(h.catalog.history.entries)
+		end = entries.Len()
 		complete = end < historySize
-		for _, e := range h.catalog.history.entries[min(start, end):min(start+historyBatchSize, end)] {
+		for i := start; i < min(start+historyBatchSize, end); i++ {
+			e := *entries.At(uint32(i + 1))
 			if summary, ok := historyByKey[e.key]; ok {
 				summary.add(e)
 			}
