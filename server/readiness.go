@@ -12,7 +12,12 @@ import (
 	"github.com/kvtier/kvtier/server/sessions"
 )
 
-const readinessInterval = 250 * time.Millisecond
+const (
+	readinessInterval = 250 * time.Millisecond
+
+	// notReadyLogInterval is how often a node logs why it is not ready. A rolling update waits for it meanwhile.
+	notReadyLogInterval = 30 * time.Second
+)
 
 // readiness tracks whether a restarted cluster member is ready, which tells a rolling update that
 // it may stop the next node. The node is ready once the cluster has regained the redundancy that it
@@ -50,7 +55,7 @@ const reasonReplicaBehind = "the directory replica has not caught up yet"
 
 // run checks the node until it is ready or ctx ends.
 func (r *readiness) run(ctx context.Context, node *cluster.Node, service *sessions.Service, log *slog.Logger) {
-	for {
+	for lastLogged := time.Now(); ; {
 		reason := r.findNotReadyReason(ctx, node, service)
 		if reason == "" {
 			r.ready.Store(true)
@@ -58,6 +63,10 @@ func (r *readiness) run(ctx context.Context, node *cluster.Node, service *sessio
 			return
 		}
 		r.reason.Store(&reason)
+		if time.Since(lastLogged) >= notReadyLogInterval {
+			lastLogged = time.Now()
+			log.Warn("node is not ready yet", "reason", reason)
+		}
 
 		select {
 		case <-ctx.Done():

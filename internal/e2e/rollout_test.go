@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -54,6 +55,12 @@ func startRolloutClusterOf(t *testing.T, subnet int, cfg harness.NodeConfig) *ro
 		subnet:         subnet,
 		acknowledged:   map[string][]paging.BlockHash{},
 	}
+
+	// Cleanups run in reverse order, so the directories must exist first, or their logs would be gone.
+	var dirs [rolloutNodes]string
+	for i := range dirs {
+		dirs[i] = clusterTempDir(t)
+	}
 	t.Cleanup(func() {
 		if t.Failed() {
 			r.logTails()
@@ -69,7 +76,7 @@ func startRolloutClusterOf(t *testing.T, subnet int, cfg harness.NodeConfig) *ro
 	}
 	for i := range rolloutNodes {
 		node, err := harness.StartNode(t.Context(), harness.NodeConfig{
-			Program: cfg.Program, Dir: clusterTempDir(t), RAM: 32 << 20, NVMe: cfg.NVMe,
+			Program: cfg.Program, Dir: dirs[i], RAM: 32 << 20, NVMe: cfg.NVMe,
 			Args: append([]string{
 				"--http-listen", "off", "--metrics-listen", "127.0.0.1:0",
 				"--name", harness.NodeName(i), "--join", strings.Join(join, ","),
@@ -112,9 +119,16 @@ func (r *rolloutCluster) httpStatus(node int, path string) int {
 	return resp.StatusCode
 }
 
-// awaitReady waits until a node's /readyz succeeds.
+// awaitReady waits until a node's /readyz succeeds. If it never does, the log has the node's reason.
 func (r *rolloutCluster) awaitReady(node int) {
 	r.t.Helper()
+	defer func() {
+		if r.t.Failed() {
+			socket := r.Nodes[node].Daemon.Socket()
+			out, err := exec.CommandContext(r.t.Context(), daemonBinary(r.t), "health", "--socket", socket).CombinedOutput()
+			r.t.Logf("health of %s: %v: %s", harness.NodeName(node), err, out)
+		}
+	}()
 	testutil.EventuallyWithin(r.t, repairTimeout, "readiness of "+harness.NodeName(node),
 		func() bool { return r.httpStatus(node, "/readyz") == http.StatusOK })
 }

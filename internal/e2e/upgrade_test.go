@@ -82,11 +82,6 @@ func startUpgradeCluster(t *testing.T, subnet int, older, newer build, bucket st
 		}
 	}
 	u.rolloutCluster = startRolloutClusterOf(t, subnet, cfg)
-	t.Cleanup(func() {
-		if t.Failed() {
-			u.logTails() // the cluster's own cleanup runs after the logs are removed
-		}
-	})
 	u.openSessions() // these stay idle, so no client can restore them
 
 	for i := range u.Nodes {
