@@ -85,7 +85,7 @@ def measure(case: str, scenario: Scenario, window: int, trace: list[dict[str, An
     print(f"{case}, window {window}: prefill {prefill:.3f} times the minimum, in {seconds} s: {totals}")
     for name in sorted(counts.keys() - totals.keys()):
         print(f"{counts[name]:>16,}  {name}")
-    return {"window": window, **counts, "conditions": conditions}
+    return {"window": window, **counts, "seconds": seconds, "conditions": conditions}
 
 
 def check(kvtier: str) -> None:

@@ -52,9 +52,9 @@ THREE_SERVERS = {
 }
 THREE_SERVER_SYSTEMS = {
     "round-robin": ("kvtier-disk", "kvtier-ram", "mooncake-tight", "mooncake", "offloading-lru"),
-    "sticky": ("kvtier-disk", "kvtier-ram", "mooncake-tight", "offloading-lru"),
+    "sticky": ("kvtier-ram", "mooncake-tight", "offloading-lru"),
     "restart": ("kvtier-disk", "kvtier-ram", "mooncake-tight"),
-    "scale-in": ("kvtier-disk", "kvtier-ram", "kvtier-undrained", "mooncake-tight"),
+    "scale-in": ("kvtier-ram", "kvtier-undrained", "mooncake-tight"),
     "roomy": ("kvtier-ram", "mooncake-tight"),
     "large-disks": ("kvtier-disk", "offloading-file"),
 }
