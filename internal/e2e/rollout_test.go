@@ -124,8 +124,8 @@ func (r *rolloutCluster) awaitReady(node int) {
 	r.t.Helper()
 	defer func() {
 		if r.t.Failed() {
-			socket := r.Nodes[node].Daemon.Socket()
-			out, err := exec.CommandContext(r.t.Context(), daemonBinary(r.t), "health", "--socket", socket).CombinedOutput()
+			args := []string{"health", "--socket", r.Nodes[node].Daemon.Socket()}
+			out, err := exec.CommandContext(r.t.Context(), daemonBinary(r.t), args...).CombinedOutput()
 			r.t.Logf("health of %s: %v: %s", harness.NodeName(node), err, out)
 		}
 	}()
