@@ -34,7 +34,7 @@ BENCH_CLUSTER = PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEV
 	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests:$(ENGINES)/lmcache:$(MOONCAKE) \
 	$(ENGINE_PYTHON) -m cluster
 
-bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about three hours)
+bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about two hours)
 	$(BENCH_CLUSTER) --json $(RESULTS)/cluster.json $(BENCHFLAGS)
 
 bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes of one short run of bench-cluster
