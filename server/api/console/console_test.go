@@ -329,7 +329,7 @@ func TestTenThousandSessions(t *testing.T) {
 	ui.waitForText(`16 to 19 \w+ never stored`)
 }
 
-// TestDrainProgress checks that the console shows a running drain, its migration and its
+// TestDrainProgress checks that the console shows a running migration, a running drain and its
 // completion.
 func TestDrainProgress(t *testing.T) {
 	t.Parallel()
@@ -340,21 +340,35 @@ func TestDrainProgress(t *testing.T) {
 	ui := openTab(t, consoleURL(nodes[0])+"#/migrations")
 	ui.waitForText("No drain or rebalance has run")
 
-	// At this rate the drain takes two minutes. It continues after the call is cancelled.
+	// At this rate a migration or a drain takes two minutes. Both continue after the call is cancelled.
+	const slowRate = 256 << 10
 	operator := adminClient(t, nodes[0])
 	ctx, detach := context.WithCancel(t.Context())
 	defer detach()
+	operator.MigrateSession(ctx, client.MigrateRequest{Session: "long-chat", To: "n1", MaxBytesPerSecond: slowRate},
+		func(_ *kvtierv1.MigrationPlan, p *kvtierv1.MigrationProgress) {
+			if p != nil {
+				detach()
+			}
+		})
+	ui.waitForText(`long-chat default n2 → n1 8,192 copying: .* of 32 MiB`)
+	ui.checkLayout("migrating")
+	if err := operator.CancelMigration(t.Context(), "", "long-chat"); err != nil {
+		t.Fatal(err)
+	}
+	ui.waitForText("No session is migrating")
+
+	// The blocks that the migration has copied are not part of the drain, so the total is a little less.
+	ctx, detach = context.WithCancel(t.Context())
+	defer detach()
 	const dryRun = false
-	slow := admin.PlanOptions{NodeBytesPerSecond: 256 << 10}
+	slow := admin.PlanOptions{NodeBytesPerSecond: slowRate}
 	operator.Drain(ctx, "n2", slow, dryRun, func(_ *kvtierv1.PlanProposal, s *kvtierv1.PlanStatus) {
 		if s != nil {
 			detach()
 		}
 	})
-	ui.waitForText(
-		`Drain n2 running [1-9][\d.]* [KM]iB of 32 MiB`,
-		`long-chat default n2 → n1 8,192 copying: .* of 32 MiB`,
-	)
+	ui.waitForText(`Drain n2 running ([1-9][\d.]* KiB|[1-9](\.\d+)? MiB) of [23]\d[\d.]* MiB`)
 	ui.checkLayout("running")
 	ui.open("")
 	ui.waitForText("Drain n2 running", `n2 \w* ?draining`)

@@ -222,6 +222,29 @@ func TestDrainOfTheLastNode(t *testing.T) {
 // throttledOptions limits a plan's rate so that it takes several seconds.
 var throttledOptions = &kvtierv1.PlanOptions{NodeBytesPerSecond: 100 << 10}
 
+// The total, and with it the time left, is known while the pages of sessions move, which they do first.
+func TestDrainReportsItsTotalFromTheStart(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		drained := tc.Follower()
+		other := tc.Running(drained)[0]
+		drained.createSession("a", 1, 400)
+		drained.put(2, 100)
+		id := other.startDrain(drained, throttledOptions)
+
+		var live *kvtierv1.PlanProgress
+		tc.Eventually(time.Minute, "the first bytes to be copied", func() bool {
+			status, _ := other.runner.Status(t.Context(), id)
+			live = status.GetLive()
+			return live.GetDoneBytes() > 0
+		})
+		if live.GetBytes() != 500*pageBytes || live.GetTimeRemaining() == nil {
+			t.Errorf("got progress %v, want a total of %d bytes and the time left", live, 500*pageBytes)
+		}
+		other.waitForPlanState(id, planDone)
+	})
+}
+
 // An undrain cancels the plan and its migrations, and brings the node back up.
 func TestUndrainDuringDrain(t *testing.T) {
 	t.Parallel()

@@ -226,6 +226,10 @@ func (e *evacuation) run(ctx context.Context) {
 	// After a restart, a scan misses the blocks on the disks that are still loading.
 	hasLoaded := await(ctx, min(loadTimeout, e.timeLeft()/2), func() bool { return !e.r.tier.Recovering() })
 
+	if len(e.sessions) > 0 { // their pages move before the first pass, and the progress needs a total meanwhile
+		e.planPass(ctx, e.r.newReplicaFinder())
+	}
+
 	// Pages should follow their sessions, but a session that is stuck must not use up their time.
 	sessionsHaveLeft := func() bool { return e.r.countSessions(e.r.cfg.Self, true /* ignoreOwnerDown */).owned == 0 }
 	await(ctx, min(handoverTimeout, e.timeLeft()/2), sessionsHaveLeft)
@@ -294,8 +298,7 @@ func (e *evacuation) runPasses(ctx context.Context) kvtierv1.LeftCause {
 		if ctx.Err() != nil || timeLeft <= 0 {
 			break
 		}
-		blocks, totalBytes, isAll := e.backlog.selectBest(ctx, finder, e.mayUpload)
-		e.updateProgress(func(p *kvtierv1.EvacuateResponse) { p.RemainingBytes = uint64(totalBytes) })
+		blocks, totalBytes, isAll := e.planPass(ctx, finder)
 
 		// A pass gets half of the time, so that the last ones take what the engines have written meanwhile.
 		passCtx, cancel := context.WithTimeout(ctx, min(e.timeLeft(), max(timeLeft/2, quickPassDuration)))
@@ -316,6 +319,13 @@ func (e *evacuation) runPasses(ctx context.Context) kvtierv1.LeftCause {
 		}
 	}
 	return leftDeadline
+}
+
+// planPass returns the results of backlog.selectBest, and reports the total as the bytes that remain.
+func (e *evacuation) planPass(ctx context.Context, finder *replicaFinder) ([]unreplicatedBlock, int64, bool) {
+	blocks, totalBytes, isAll := e.backlog.selectBest(ctx, finder, e.mayUpload)
+	e.updateProgress(func(p *kvtierv1.EvacuateResponse) { p.RemainingBytes = uint64(totalBytes) })
+	return blocks, totalBytes, isAll
 }
 
 // mayUpload reports whether the object store could still take a block. Blocks beyond its capacity would only evict
