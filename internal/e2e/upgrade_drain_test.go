@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"bytes"
 	"os/exec"
 	"testing"
 	"time"
@@ -13,8 +14,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Under a leader of each release, a full, busy node of each release is drained. The drain may fail, but the cluster
-// keeps its sessions and grants.
+// Under a leader of each release, a full, busy node of each release is drained. A drain in which the earlier release
+// takes either role may fail, but the cluster keeps its sessions and grants.
 func TestUpgradeWithDrainsInAMixedCluster(t *testing.T) {
 	released := releasedBuild(t)
 	b := startBusyCluster(t, 15, released.program)
@@ -77,6 +78,10 @@ func (b *busyCluster) drainUnder(leaderBuild build, node int) {
 	// After a failure, the node stays, and so may its grants.
 	holders := []int{nextNode(node, 1), nextNode(node, 2)}
 	if err != nil {
+		isCurrent := leaderBuild.program == currentBuild.program && b.Nodes[node].Config.Program == currentBuild.program
+		if isCurrent || !bytes.Contains(output, []byte(name+" did not complete")) {
+			b.t.Fatalf("the drain of %s failed: %v", name, err)
+		}
 		holders = append(holders, node)
 	}
 	if held := b.grantTokens("held_tokens", holders...); held < granted {
