@@ -533,9 +533,10 @@ def store_on_disk(start: Start, nodes: Nodes, model: str, ranks: int, prompts: l
     node = nodes(ram="8MiB", nvme="256MiB", staging="1MiB", flush_after="1ms", http_listen="127.0.0.1:0")
     engine = start(node, LARGE_MODELS[model], engine=options, staging_bytes=512 << 10)
 
-    # A write never waits long for the disk, so repeat the prompts until all their blocks are stored.
+    # A write never waits long for the disk, so repeat the prompts until all their blocks are stored. On a busy
+    # machine that takes more runs, and each takes many seconds, so the usual guard against hangs is too short.
     for tokens in prompts:
-        eventually("a full hit", lambda tokens=tokens: engine.run(tokens, new=1) == [len(tokens) - 1])
+        eventually("a full hit", lambda tokens=tokens: engine.run(tokens, new=1) == [len(tokens) - 1], timeout=900)
     return engine
 
 
