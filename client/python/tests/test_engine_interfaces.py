@@ -19,7 +19,7 @@ from mypy import build, nodes, types
 from mypy.modulefinder import BuildSource
 from mypy.options import Options
 from mypy.server.subexpr import get_subexpressions
-from test_imports import MODULES, SRC, imported_modules
+from test_imports import MODULES, SRC, imported_modules, type_imports
 
 from kvtier._integration import compat
 from kvtier.vllm import requirements
@@ -120,6 +120,7 @@ def root_name(node: Any) -> str:
 def named_in_other_ways(source: str) -> Iterator[str]:
     """Yield the names in strings, late imports and overrides. A missing import at the top fails by itself."""
     tree = ast.parse(source)
+    not_late = [*tree.body, *type_imports(tree)]  # engine_vllm_types.py checks the latter
     for node in ast.walk(tree):
         match node:
             case ast.Call(
@@ -135,7 +136,7 @@ def named_in_other_ways(source: str) -> Iterator[str]:
                 yield name
             case ast.Assign([ast.Name(name)], ast.Tuple() as value) if name.endswith("_SETTINGS"):
                 yield from (item.value for item in ast.walk(value) if isinstance(item, ast.Constant))
-            case ast.ImportFrom(module, names) if module.partition(".")[0] in ENGINES and node not in tree.body:
+            case ast.ImportFrom(module, names) if module.partition(".")[0] in ENGINES and node not in not_late:
                 yield from (alias.name for alias in names)
             case ast.ClassDef(bases=[base, *_]) if is_engine_class(tree, base):
                 methods = (item.name for item in node.body if isinstance(item, ast.FunctionDef))

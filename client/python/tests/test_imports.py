@@ -26,6 +26,13 @@ def imported_modules(path: Path) -> Iterator[str]:
                 yield submodule if submodule in MODULES else str(node.module)
 
 
+def type_imports(tree: ast.Module) -> Iterator[ast.ImportFrom]:
+    """Yield a module's imports under TYPE_CHECKING, which never run."""
+    for node in tree.body:
+        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+            yield from (statement for statement in node.body if isinstance(statement, ast.ImportFrom))
+
+
 @pytest.mark.parametrize("depth", [None, 2], ids=["modules", "subpackages"])
 def test_no_import_cycles(depth: int | None) -> None:
     def graph_node(module: str) -> str:

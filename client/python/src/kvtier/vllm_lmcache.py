@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import blake3
 from lmcache.integration.vllm import lmcache_mp_connector
@@ -30,11 +30,20 @@ from kvtier.vllm import compat, identity, requirements
 from kvtier.vllm.settings import check_placement
 from kvtier.vllm.weights import WeightTracker
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.request import Request
+
 
 class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: ignore[misc]
     """The class name must not change: vLLM looks up connectors and their metrics by name."""
 
-    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any = None) -> None:
+    def __init__(
+        self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig | None = None
+    ) -> None:
         check_engine(type(self), LMCACHE_CONNECTOR, SUPPORTED_VERSIONS)
         compat.check_interface(type(self), requirements.IDENTITY)
         extra_config = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
@@ -62,25 +71,25 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
         self._client = settings.connect("vllm-lmcache", staging_bytes=4096, instance=instance)
         self._latest_purge = self._client.latest_purge
         self._model_names = [model, *aliases]
-        self._began_after: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        self._began_after: weakref.WeakKeyDictionary[Request, int] = weakref.WeakKeyDictionary()
 
-    def on_new_request(self, request: Any) -> None:
+    def on_new_request(self, request: Request) -> None:
         self._began_after.setdefault(request, self._latest_purge())
         if self._weights.is_identified(request):  # LMCache may start its lookup early
             super().on_new_request(request)
 
-    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> Any:
+    def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> Any:
         self._weights.identify(request)
         return super().get_num_new_matched_tokens(request, num_computed_tokens)
 
-    def build_connector_meta(self, scheduler_output: Any) -> Any:
+    def build_connector_meta(self, scheduler_output: SchedulerOutput) -> KVConnectorMetadata:
         # A request that runs has finished its lookup, whose locks need the salt that it began with.
         for request in self._weights.prepare_step(scheduler_output):
             if (tracker := self.request_trackers.get(request.request_id)) is not None:
                 tracker.cache_salt = self._cache_salt(request)
         return super().build_connector_meta(scheduler_output)
 
-    def _cache_salt(self, request: Any) -> str:
+    def _cache_salt(self, request: Request) -> str:
         """Return a salt that covers the request's own and its weights, within LMCache's limit of 128 characters."""
         salt = self._weights.salt(request)
         lora = request.lora_request
@@ -88,7 +97,7 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
         adapter = lora and (lora.lora_name, lora.lora_path)  # a private salt does not tell adapters apart
         return blake3.blake3(repr((inputs, adapter)).encode()).hexdigest(16)
 
-    def _get_or_create_request_tracker(self, request: Any) -> Any:
+    def _get_or_create_request_tracker(self, request: Request) -> Any:
         """Add the entries. LMCache replaces a request's tracker after a preemption."""
         previous = self.request_trackers.get(request.request_id)
         tracker = super()._get_or_create_request_tracker(request)

@@ -6,7 +6,7 @@ It imports the tier on demand, so that an engine of an untested release can star
 from __future__ import annotations
 
 import contextlib
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from vllm.config import get_current_vllm_config_or_none
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole, offloading_connector
@@ -15,6 +15,13 @@ from kvtier._integration.compat import run_without_cache
 from kvtier._integration.logs import use_vllm_logger
 from kvtier.vllm import release
 from kvtier.vllm.settings import check_placement
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.request import Request
 
 _TIER = "KvtierTier"
 
@@ -25,7 +32,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
     The class name must not change: vLLM looks up connectors and their metrics by name.
     """
 
-    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+    def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         check_placement(get_current_vllm_config_or_none() or vllm_config)
         self._salts: list[Any] = []  # each tier's RequestSalts
         tiers = vllm_config.kv_transfer_config.kv_connector_extra_config.get("secondary_tiers", [])
@@ -42,12 +49,12 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
             if tier.get("type") == _TIER:
                 tier.pop("engine", None)
 
-    def get_num_new_matched_tokens(self, request: Any, *args: Any, **kwargs: Any) -> Any:
+    def get_num_new_matched_tokens(self, request: Request, *args: Any, **kwargs: Any) -> Any:
         for salts in self._salts:
             salts.add(request)
         return super().get_num_new_matched_tokens(request, *args, **kwargs)
 
-    def build_connector_meta(self, scheduler_output: Any) -> Any:
+    def build_connector_meta(self, scheduler_output: SchedulerOutput) -> KVConnectorMetadata:
         for salts in self._salts:
             for request in salts.weights.prepare_step(scheduler_output):
                 salts.add(request)
@@ -65,7 +72,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
         return exporter
 
 
-def _prepare(tier: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> Any:
+def _prepare(tier: dict[str, Any], vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> Any:
     """Complete a tier's configuration, and return its RequestSalts, or None if the engine cannot use the tier."""
     reason = release.untested_reason("allow_untested_version")
     if release.is_tested() or tier.get("allow_untested_version") is True:

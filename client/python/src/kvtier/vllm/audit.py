@@ -18,7 +18,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING
 
 from kvtier._integration.jobs import LoadJob
 from kvtier._integration.logs import log_failure
@@ -29,6 +29,11 @@ from kvtier.vllm.layout import Group
 from kvtier.vllm.matcher import Match, MixedPrefix
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.saves import RequestSaveState
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
+    from vllm.v1.request import Request
 
 log = logging.getLogger("kvtier")
 
@@ -74,7 +79,7 @@ class Audit:
         return self.first + len(self.hashes)
 
 
-def report_only_reason(vllm_config: Any, mode: str) -> str:
+def report_only_reason(vllm_config: VllmConfig, mode: str) -> str:
     """Return why mismatches must not stop the cache, or "" if they may. mode is the audit setting."""
     model = vllm_config.model_config
     quantizes_activations = model.quantization and not any(name in model.quantization for name in ("awq", "gptq"))
@@ -94,11 +99,11 @@ class Auditor:
 
     def __init__(
         self,
-        vllm_config: Any,
+        vllm_config: VllmConfig,
         mode: str,
         groups: Sequence[Group],
         block_tokens: int,
-        manager: Any,
+        manager: KVCacheManager,
         client: Client,
         metrics: Metrics,
     ) -> None:
@@ -308,7 +313,7 @@ class Auditor:
         return stops
 
 
-def _is_text(request: Any) -> bool:
+def _is_text(request: Request) -> bool:
     """Return whether a request consists of token IDs only."""
     return not request.mm_features and request.prompt_embeds is None
 

@@ -11,9 +11,12 @@ import importlib
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvtier.errors import NotFoundError
+
+if TYPE_CHECKING:
+    from vllm.entrypoints.scale_out.render.serving import ServingRender
 
 _MARKER = "~~"
 
@@ -56,7 +59,7 @@ class Breakpoint:
     index: int
     _marked_tokens: Sequence[int] | None = None
 
-    async def find(self, renderer: Any, path: str, tokens: Sequence[int]) -> int:
+    async def find(self, renderer: ServingRender, path: str, tokens: Sequence[int]) -> int:
         """Return how many of a prompt's tokens precede the breakpoint. The first call modifies the body.
 
         Args:

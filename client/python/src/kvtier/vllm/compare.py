@@ -13,7 +13,7 @@ import math
 import queue
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -26,6 +26,9 @@ from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
 from kvtier.errors import IncompatibleError
 from kvtier.vllm.layout import Group, WorkerShard
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
 
 _FLOATS = (torch.float32, torch.float16, torch.bfloat16)
 _MIN_SQUARED_NORM = 1e-100  # below that of any FP32 number but 0; keeps the error of a page of zeros finite
@@ -71,7 +74,9 @@ def _relative_error(a: npt.NDArray[np.float64], b: npt.NDArray[np.float64]) -> f
     return math.sqrt(distance / max(norm, _MIN_SQUARED_NORM))
 
 
-def _describe_layers(group: Group, shard: WorkerShard, caches: Mapping[str, Any], cache_dtype: str) -> list[_Layer]:
+def _describe_layers(
+    group: Group, shard: WorkerShard, caches: Mapping[str, torch.Tensor], cache_dtype: str
+) -> list[_Layer]:
     """Describe a shard's pages. Raises IncompatibleError if they cannot be compared."""
     if group.recurrent:
         raise IncompatibleError("recurrent states are not kept for the block before a hit's last")
@@ -106,7 +111,7 @@ class Comparer:
 
     def __init__(
         self,
-        vllm_config: Any,
+        vllm_config: VllmConfig,
         groups: Mapping[WorkerShard, Group],
         shards: Mapping[WorkerShard, Blocks],
         caches: Mapping[str, torch.Tensor],

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from vllm.v1 import kv_cache_interface
 
 from kvtier._integration.compat import Requirements, check_engine
 from kvtier.vllm import requirements
 from kvtier.vllm.release import SUPPORTED_VERSIONS, current
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.attention.backend import AttentionBackend
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
+    from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheConfig, KVCacheGroup, KVCacheGroupSpec, KVCacheSpec
+    from vllm.v1.kv_offload.base import OffloadKey, ReqContext
+    from vllm.v1.kv_offload.tiering.base import TransferJob
+    from vllm.v1.request import Request
 
 CONNECTOR = requirements.CONNECTOR
 TIER = requirements.TIER
@@ -29,7 +38,7 @@ class CacheGroup:
     kind: str  # its name in KV events
     block_tokens: int  # on one rank
     is_context_sharded: bool  # under decode context parallelism, each rank has other tokens of a larger block
-    specs: dict[str, Any]  # KVCacheSpec by layer, for this pipeline stage only
+    specs: dict[str, KVCacheSpec]  # by layer, for this pipeline stage only
 
     @property
     def keeps_states(self) -> bool:
@@ -38,12 +47,12 @@ class CacheGroup:
         return is_aligned or getattr(self.policy, "enable_prefix_caching", False)
 
 
-def cache_groups(kv_cache_config: Any) -> list[CacheGroup]:
+def cache_groups(kv_cache_config: KVCacheConfig) -> list[CacheGroup]:
     """Describe all of an engine's groups, in vLLM's order."""
     return [_cache_group(group) for group in kv_cache_config.kv_cache_groups]
 
 
-def _cache_group(group: Any) -> CacheGroup:
+def _cache_group(group: KVCacheGroup | KVCacheGroupSpec) -> CacheGroup:
     # Since 0.35, the allocation policy is separate from the layers' specs.
     if hasattr(group, "manager_config"):
         from vllm.v1.core.single_type_kv_cache_manager import get_kv_cache_kind
@@ -76,19 +85,19 @@ def _cache_group(group: Any) -> CacheGroup:
     )
 
 
-def has_non_causal_layers(vllm_config: Any, kv_cache_config: Any) -> bool:
+def has_non_causal_layers(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> bool:
     """Return whether the model attends to its prompt in both directions."""
     # Since 0.35, specs have no non_causal flag. Such models reject connectors, except for HRM-Text.
     flagged = any(getattr(group.policy, "non_causal", False) for group in cache_groups(kv_cache_config))
     return flagged or "HrmTextForCausalLM" in vllm_config.model_config.architectures
 
 
-def has_extensible_cache(vllm_config: Any) -> bool:
+def has_extensible_cache(vllm_config: VllmConfig) -> bool:
     """Return whether vLLM creates connectors only after it has captured its CUDA graphs."""
     return bool(getattr(vllm_config.cache_config, "enable_extensible_kv_cache", False))
 
 
-def hash_lookahead(vllm_config: Any) -> int:
+def hash_lookahead(vllm_config: VllmConfig) -> int:
     """Return how many tokens after a block its hash covers. Since 0.33, some do with EAGLE and MTP."""
     return int(getattr(vllm_config, "num_hash_lookahead_tokens", 0))
 
@@ -98,7 +107,7 @@ def hashes_cover_drafts() -> bool:
     return current() >= (0, 33)
 
 
-def spread_kernel_blocks(layer: str, spec: Any, backend: Any) -> int:
+def spread_kernel_blocks(layer: str, spec: AttentionSpec, backend: type[AttentionBackend]) -> int:
     """Return over how many kernel blocks a backend spreads a padded page that connectors see as one block.
 
     This follows AttentionGroup.map_kv_cache_to_kernel_blocks. In 0.32, all padding comes after the last one.
@@ -112,7 +121,7 @@ def spread_kernel_blocks(layer: str, spec: Any, backend: Any) -> int:
     return int(spec.block_size // select_common_block_size(spec.block_size, [backend], [spec], **by_layer))
 
 
-def cache_reply_state(manager: Any, group: int, request: Any) -> None:
+def cache_reply_state(manager: KVCacheManager, group: int, request: Request) -> None:
     """Make vLLM mark the state at the last block boundary of a reply, as it does since 0.35 when it frees it."""
     getattr(manager.coordinator.single_type_managers[group], "cache_blocks_on_free", lambda _: None)(request)
 
@@ -124,12 +133,12 @@ def tier_request_context() -> Any:
     return getattr(base, "SecondaryTierRequestContext", base.RequestOffloadingContext)()
 
 
-def allocate_rows(job: Any) -> bool:
+def allocate_rows(job: TransferJob) -> bool:
     """Give a load its rows in the host region, and return whether it has any. Before 0.36, vLLM does that."""
     return (not hasattr(job, "materialize") or job.materialize()) and len(job.keys) > 0
 
 
-def offload_keys(req_context: Any) -> list[Any]:
+def offload_keys(req_context: ReqContext) -> list[OffloadKey]:
     """Return a request's offload keys, in the order of each group's chain."""
     if hasattr(req_context, "get_prefix_keys"):  # in 0.36, the scheduler no longer fills the private field
         return list(req_context.get_prefix_keys(None))

@@ -13,7 +13,7 @@ import contextlib
 import weakref
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from vllm.config import get_current_vllm_config_or_none
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
@@ -31,6 +31,18 @@ from kvtier.vllm.scheduler import Scheduler
 from kvtier.vllm.settings import Settings, check_placement
 from kvtier.vllm.worker import Worker
 
+if TYPE_CHECKING:
+    import torch
+    from vllm.config import KVTransferConfig, VllmConfig
+    from vllm.distributed.kv_events import KVCacheEvent
+    from vllm.forward_context import ForwardContext
+    from vllm.v1.attention.backend import AttentionMetadata
+    from vllm.v1.core.kv_cache_manager import KVCacheBlocks, KVCacheManager
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.outputs import KVConnectorOutput
+    from vllm.v1.request import Request
+
 _HIT_SOURCES = {Tier.NVME: CacheHitSource.DISK, Tier.REMOTE: CacheHitSource.P2P}  # otherwise HOST
 
 _workers_in_process: weakref.WeakSet[Worker] = weakref.WeakSet()
@@ -47,7 +59,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         instance: KvtierConnector = super().__new__(cls)
         return instance
 
-    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+    def __init__(self, vllm_config: VllmConfig, role: base.KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
         use_vllm_logger()
         self._settings = Settings.from_config(vllm_config)
@@ -75,7 +87,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         return True
 
     @classmethod
-    def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
+    def get_required_kvcache_layout(cls, vllm_config: VllmConfig) -> str | None:
         return support.block_major_layout(vllm_config) if support.is_requested(vllm_config) else None
 
     @classmethod
@@ -94,35 +106,35 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
 
     # Scheduler side.
 
-    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
+    def bind_kv_cache_manager(self, kv_cache_manager: KVCacheManager) -> None:
         self.scheduler = Scheduler(self._vllm_config, self._kv_cache_config, self._settings, kv_cache_manager)
         self._cleanup.callback(self.scheduler.close)
 
-    def on_new_request(self, request: Any) -> None:
+    def on_new_request(self, request: Request) -> None:
         handover.hide_flag(request)
         try:
             self.scheduler.on_new_request(request)
         except Exception as e:  # this must not stop the engine
             log_failure("preparing a request", e)
 
-    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
+    def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int | None, bool]:
         tokens = self.scheduler.match_tokens(request, num_computed_tokens)
         return tokens, bool(tokens)
 
-    def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
+    def update_state_after_alloc(self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int) -> None:
         self.scheduler.on_allocated(request, num_external_tokens)
 
-    def get_external_cache_hit_sources(self, request: Any, num_external_tokens: int) -> dict[Any, int]:
-        sources: Counter[Any] = Counter()
+    def get_external_cache_hit_sources(self, request: Request, num_external_tokens: int) -> dict[CacheHitSource, int]:
+        sources: Counter[CacheHitSource] = Counter()
         if num_external_tokens:
             for tier, tokens in self.scheduler.hit_tiers(request).items():
                 sources[_HIT_SOURCES.get(tier, CacheHitSource.HOST)] += tokens
         return dict(sources)
 
-    def build_connector_meta(self, scheduler_output: Any) -> StepPlan:
+    def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepPlan:
         return self.scheduler.plan_step(scheduler_output)
 
-    def update_connector_output(self, connector_output: Any) -> None:
+    def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         self.scheduler.on_step_output(connector_output)
 
     def has_pending_push_work(self) -> bool:
@@ -140,11 +152,13 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         self.scheduler.reset()
         return True
 
-    def take_events(self) -> Iterable[Any]:
+    def take_events(self) -> Iterable[KVCacheEvent]:
         event_publisher = self.scheduler.event_publisher
         return event_publisher.take_events() if event_publisher is not None else ()
 
-    def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
+    def request_finished(
+        self, request: Request, block_ids: list[int] | tuple[list[int], ...]
+    ) -> tuple[bool, dict[str, Any] | None]:
         return False, self.scheduler.on_finished(request)
 
     request_finished_all_groups = request_finished
@@ -154,7 +168,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
     def get_mem_pool_context(self) -> AlignedAllocation | None:
         return None if self._in_place_unsupported_reason else AlignedAllocation()
 
-    def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
+    def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         block_count = self._kv_cache_config.num_blocks
         self.worker = Worker(
             self._vllm_config,
@@ -173,19 +187,21 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         """Finish the saves, because sleep mode is about to unmap their blocks."""
         self.worker.wait_for_jobs()
 
-    def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+    def start_load_kv(self, forward_context: ForwardContext, **kwargs: Any) -> None:
         self.worker.start_loads(self._get_connector_metadata())
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Do nothing: a request is scheduled only after its load has finished."""
 
-    def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any) -> None:
+    def save_kv_layer(
+        self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: AttentionMetadata, **kwargs: Any
+    ) -> None:
         """Do nothing: all layers are saved together after the step."""
 
     def wait_for_save(self) -> None:
         self.worker.finish_step()
 
-    def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
+    def get_transfer_results(self, finished_req_ids: set[str]) -> base.KVConnectorTransferResults:
         finished, failed = self.worker.take_finished_loads()
         return base.KVConnectorTransferResults(finished_recving=finished, failed_recving=failed)
 
@@ -196,7 +212,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         return self.worker.take_report()
 
 
-def _require_recompute_policy(*transfer_configs: Any) -> None:
+def _require_recompute_policy(*transfer_configs: KVTransferConfig) -> None:
     """Raise IncompatibleError unless every transfer config recomputes after a failed load."""
     if any(config.kv_load_failure_policy != "recompute" for config in transfer_configs):
         raise IncompatibleError(

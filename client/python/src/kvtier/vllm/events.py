@@ -11,7 +11,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from vllm.distributed import kv_events
@@ -21,6 +21,10 @@ from kvtier.client import Client
 from kvtier.types import Namespace, Tier
 from kvtier.vllm.layout import Group, chain_step
 from kvtier.vllm.poller import MAX_PUBLISHED, POLL_BATCH, TierPoller
+
+if TYPE_CHECKING:
+    from vllm.distributed.kv_events import KVCacheEvent
+    from vllm.v1.request import Request
 
 _MAX_PENDING_CHANGES = 65_536  # polling pauses until vLLM collects them
 _OWNER = "kvtier"
@@ -68,7 +72,7 @@ class EventPublisher:
         self._changes: deque[tuple[_Block, Location | None, Location | None]] = deque()
         self._poller = TierPoller(client, namespace, self._next_batch, self._update_tiers)
 
-    def stored(self, request: Any, first: int, hashes: Sequence[bytes], stored_mask: int) -> None:
+    def stored(self, request: Request, first: int, hashes: Sequence[bytes], stored_mask: int) -> None:
         """Queue BlockStored for hashes[i], the request's block first + i, for each bit i set in stored_mask."""
         for offset, block_hash in enumerate(hashes):
             if stored_mask >> offset & 1 and (first + offset + 1) % self._step == 0:
@@ -89,7 +93,7 @@ class EventPublisher:
             oldest = self._published.popitem(last=False)[1]
             self._changes.append((oldest, oldest.location, None))
 
-    def _describe_block(self, request: Any, block_idx: int) -> _Block:
+    def _describe_block(self, request: Request, block_idx: int) -> _Block:
         hashes = request.block_hashes
         start = block_idx // self._step * self._block_size
         end = start + self._block_size
@@ -110,7 +114,7 @@ class EventPublisher:
         """Return whether events are waiting to be collected."""
         return bool(self._changes)
 
-    def take_events(self) -> list[Any]:
+    def take_events(self) -> list[KVCacheEvent]:
         """Return the events since the last call, merging consecutive blocks.
 
         A move is reported as a store followed by a removal, so routers never see the block as
@@ -119,7 +123,7 @@ class EventPublisher:
         with self._lock:
             changes = self._changes
             self._changes = deque()
-        events: list[Any] = []
+        events: list[KVCacheEvent] = []
         run: list[_Block] = []
         move: tuple[Location | None, Location | None] = None, None
 
@@ -133,7 +137,7 @@ class EventPublisher:
             move = source, target
         return events + self._stored_events(run, move[1]) + self._removed_events(run, move[0])
 
-    def _stored_events(self, run: list[_Block], target: Location | None) -> list[Any]:
+    def _stored_events(self, run: list[_Block], target: Location | None) -> list[KVCacheEvent]:
         if target is None:
             return []
         lora = run[0].lora
@@ -158,7 +162,7 @@ class EventPublisher:
             for group in self._groups
         ]
 
-    def _removed_events(self, run: list[_Block], source: Location | None) -> list[Any]:
+    def _removed_events(self, run: list[_Block], source: Location | None) -> list[KVCacheEvent]:
         if source is None:
             return []
         return [
@@ -205,7 +209,7 @@ def _continues_event(previous: _Block, block: _Block) -> bool:
     return block.parent == previous.hash and block.lora == previous.lora and block.session == previous.session
 
 
-def _make_event(kind: Any, **fields: Any) -> Any:
+def _make_event(kind: type[KVCacheEvent], **fields: Any) -> KVCacheEvent:
     """Build an event from the fields that the installed vLLM supports."""
     known = {field.name for field in msgspec.structs.fields(kind)}
     return kind(**{name: value for name, value in fields.items() if name in known})

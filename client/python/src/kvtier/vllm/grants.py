@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
@@ -23,6 +23,9 @@ from kvtier.vllm import usage
 from kvtier.vllm.layout import Group
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.saves import RequestSaveState
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
 
 _MAX_QUEUED = 1024  # calls that wait for the node
 _MAX_RECEIPTS = 16_384  # of ended requests, which the middleware may still ask for
@@ -85,7 +88,7 @@ class Grants:
         self._ended: OrderedDict[str, Receipt] = OrderedDict()
         self._deliveries: dict[RequestSaveState, _Delivery] = {}
 
-    def open_receipt(self, request: Any, default_lifetime: float) -> Receipt | None:
+    def open_receipt(self, request: Request, default_lifetime: float) -> Receipt | None:
         """Return a new request's receipt, or None if it has neither a ticket nor a lifetime."""
         match request.sampling_params and request.sampling_params.extra_args:
             case {usage.KEY: {"id": str(name), "lifetime": int(seconds) | float(seconds)} as fields}:

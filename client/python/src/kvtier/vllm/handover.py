@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvtier.errors import InvalidError
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
 
 KEY = "kvtier_handover"  # in kv_transfer_params
 REMOTE_PREFILL = "do_remote_prefill"
@@ -68,7 +71,7 @@ def may_set_flag(connectors: Sequence[str], params: Any) -> bool:
     return len(connectors) == 1 or all(is_silent)
 
 
-def hide_flag(request: Any) -> None:
+def hide_flag(request: Request) -> None:
     """Clear a REMOTE_PREFILL that announces only a handover. NIXL would stop the engine, lacking its own fields.
 
     vLLM's frontend has already read the flag. The dictionary may belong to the caller, so it is replaced.

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import blake3
 import torch
@@ -24,6 +24,10 @@ from kvtier.errors import IncompatibleError
 from kvtier.hashing import VLLM_DEFAULT_SEED
 from kvtier.vllm.compat import cache_groups, has_non_causal_layers
 from kvtier.vllm.salts import lora_settings
+
+if TYPE_CHECKING:
+    from vllm.config import ModelConfig, VllmConfig
+    from vllm.v1.kv_cache_interface import KVCacheConfig
 
 log = logging.getLogger("kvtier")
 
@@ -45,7 +49,7 @@ _DEFAULT_LOADERS = ("auto", "hf", "safetensors", "fastsafetensors", "instanttens
 _OTHER_FILE_LOADERS = ("mistral", "pt", "sharded_state", "runai_streamer_sharded")
 
 
-def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
+def check_causal(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> None:
     """Raise IncompatibleError if a block's contents depend on later tokens."""
     non_causal = has_non_causal_layers(vllm_config, kv_cache_config)
     if non_causal or not vllm_config.model_config.is_prefix_caching_supported:
@@ -55,7 +59,7 @@ def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
         )
 
 
-def engine_identity(vllm_config: Any, kv_cache_config: Any, revision: str) -> dict[str, Any]:
+def engine_identity(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig, revision: str) -> dict[str, Any]:
     """Return what an offloading tier needs to know about the engine, but vLLM does not pass to it."""
     lora = lora_settings(vllm_config)
     # The device determines the attention backend, and therefore the format of a block.
@@ -71,7 +75,7 @@ def engine_identity(vllm_config: Any, kv_cache_config: Any, revision: str) -> di
     }
 
 
-def content_revision(vllm_config: Any) -> str:
+def content_revision(vllm_config: VllmConfig) -> str:
     """Combine the checkpoint's revision with a fingerprint of its contents and settings."""
     model = vllm_config.model_config
     names = [_revision(model), _fingerprint(vllm_config, model)]
@@ -89,7 +93,7 @@ def content_revision(vllm_config: Any) -> str:
     return "+".join(filter(None, names))
 
 
-def draft_model(vllm_config: Any) -> Any:
+def draft_model(vllm_config: VllmConfig) -> ModelConfig | None:
     """Return the ModelConfig of the model that speculates, or None if no model does."""
     speculative = vllm_config.speculative_config
     if speculative is None or speculative.method in ("ngram", "ngram_gpu", "suffix"):
@@ -97,13 +101,13 @@ def draft_model(vllm_config: Any) -> Any:
     return speculative.draft_model_config
 
 
-def checkpoint_names(vllm_config: Any) -> list[str]:
+def checkpoint_names(vllm_config: VllmConfig) -> list[str]:
     """Return the `checkpoint_name` of the model, and that of its draft model if it has one."""
     models = vllm_config.model_config, draft_model(vllm_config)
     return [checkpoint_name(model) for model in models if model is not None]
 
 
-def loads_from_elsewhere(vllm_config: Any) -> bool:
+def loads_from_elsewhere(vllm_config: VllmConfig) -> bool:
     """Return whether a loader may read weights that neither a sample of local files nor a revision identifies."""
     for model in filter(None, (vllm_config.model_config, draft_model(vllm_config))):
         if not os.path.exists(checkpoint_name(model)) and not _revision(model):
@@ -116,14 +120,14 @@ def loads_from_elsewhere(vllm_config: Any) -> bool:
     return any(name not in _OTHER_FILE_LOADERS or "pattern" in config for name, config in _loader_settings(vllm_config))
 
 
-def _loader_settings(vllm_config: Any) -> list[tuple[str, Any]]:
+def _loader_settings(vllm_config: VllmConfig) -> list[tuple[str, Any]]:
     """Return the format and configuration of each loader that is not a default one."""
     loaders = vllm_config.load_config, getattr(vllm_config.speculative_config, "draft_load_config", None)
     settings = [(str(loader.load_format), loader.model_loader_extra_config) for loader in loaders if loader is not None]
     return [(name, config) for name, config in settings if name not in _DEFAULT_LOADERS]
 
 
-def aliases(model: Any) -> tuple[str, ...]:
+def aliases(model: ModelConfig) -> tuple[str, ...]:
     """Return the names that users know a model by, other than `model_name`."""
     # vLLM's configuration keeps only the first served name. Its processes inherit the command line.
     served = _served_names(sys.argv[1:])
@@ -148,24 +152,24 @@ def _served_names(arguments: list[str]) -> list[str]:
     return [str(name) for name in names] if isinstance(names, list) else []
 
 
-def checkpoint_name(model: Any) -> str:
+def checkpoint_name(model: ModelConfig) -> str:
     """Return the checkpoint's name, path or URL. For a URL, model.model is a stub directory."""
     return str(getattr(model, "model_weights", "") or model.model)
 
 
-def model_name(model: Any) -> str:
+def model_name(model: ModelConfig) -> str:
     """Return the model's name in namespaces and for routers. Use `checkpoint_name` to read its files."""
     return checkpoint.canonical_name(checkpoint_name(model))
 
 
-def _revision(model: Any) -> str | None:
+def _revision(model: ModelConfig) -> str | None:
     """Return the resolved hub commit if known, otherwise the revision name, such as "main"."""
     commit = getattr(model.revision, "resolved", None) or getattr(model.hf_config, "_commit_hash", None)
     revision = str(commit) if commit else model.revision
     return checkpoint.snapshot_commit(checkpoint_name(model), model.revision) or revision
 
 
-def _local_path(vllm_config: Any, model: Any) -> str:
+def _local_path(vllm_config: VllmConfig, model: ModelConfig) -> str:
     """Return the snapshot that a hub name has loaded, or else `checkpoint_name`."""
     name = checkpoint_name(model)
     if os.path.exists(name):
@@ -201,7 +205,7 @@ def cpu_isa() -> str:
     return f"{platform.machine()}/{torch.backends.cpu.get_cpu_capability()}{'/amx' if amx else ''}"
 
 
-def _fingerprint(vllm_config: Any, model: Any) -> str:
+def _fingerprint(vllm_config: VllmConfig, model: ModelConfig) -> str:
     """Hash a model's config and, for a local checkpoint, a sample of its weights."""
     config = model.hf_config.to_dict()
     for ignored_key in ("_name_or_path", "transformers_version", "architectures", "_commit_hash"):
@@ -227,7 +231,7 @@ def _fingerprint(vllm_config: Any, model: Any) -> str:
     return digest.hexdigest(16)
 
 
-def _media_settings(model: Any) -> dict[str, Any]:
+def _media_settings(model: ModelConfig) -> dict[str, Any]:
     """Return the settings that affect image, video and audio embeddings."""
     config = model.multimodal_config
     if config is None:
@@ -239,7 +243,7 @@ def _media_settings(model: Any) -> dict[str, Any]:
     return {**settings, "mm_processor_kwargs": {name: processor[name] for name in processor if name != "device"}}
 
 
-def _length_dependent_settings(model: Any, config: Any) -> list[Any]:
+def _length_dependent_settings(model: ModelConfig, config: Any) -> list[Any]:
     """Return the settings that vLLM derives from the maximum prompt length.
 
     Also removes from config the keys that workers add while loading the model, so that they compute
@@ -260,7 +264,7 @@ def _length_dependent_settings(model: Any, config: Any) -> list[Any]:
     return sorted(settings)
 
 
-def _initial_max_len(model: Any) -> int:
+def _initial_max_len(model: ModelConfig) -> int:
     """Return max_model_len as of model creation. With -1 (auto), vLLM lowers it afterwards."""
     configured = getattr(model, "original_max_model_len", None)
     return int(model.get_and_verify_max_len(configured) if configured == -1 else model.max_model_len)

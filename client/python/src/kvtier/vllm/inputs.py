@@ -10,7 +10,11 @@ import copy
 import functools
 import logging
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.renderers.base import BaseRenderer
 
 log = logging.getLogger("kvtier")
 
@@ -26,7 +30,7 @@ def keep_closed() -> None:
         return
 
     @functools.wraps(resolve)
-    def resolve_without_cache(config: Any, *args: Any, **kwargs: Any) -> Any:
+    def resolve_without_cache(config: VllmConfig, *args: Any, **kwargs: Any) -> Any:
         if _has_only_cache(config):
             _keep_token_ids_closed()
 
@@ -48,13 +52,13 @@ def _keep_token_ids_closed() -> None:
     except (ImportError, AttributeError):
         return  # in older releases, this input does not depend on the connector
 
-    def has_other_connector(renderer: Any) -> bool:
+    def has_other_connector(renderer: BaseRenderer) -> bool:
         return not _has_only_cache(renderer.config) and has_connector(renderer)
 
     online_renderer._has_prompt_token_id_reuse_connector = has_other_connector
 
 
-def _has_only_cache(vllm_config: Any) -> bool:
+def _has_only_cache(vllm_config: VllmConfig) -> bool:
     transfer = vllm_config.kv_transfer_config
     return transfer is not None and _is_cache(vars(transfer))
 

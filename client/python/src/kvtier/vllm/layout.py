@@ -16,7 +16,7 @@ import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING
 
 import blake3
 from vllm.platforms import current_platform
@@ -28,6 +28,11 @@ from kvtier.errors import IncompatibleError
 from kvtier.types import MAX_PARTS, Layout, Part
 from kvtier.vllm import compat, identity, release
 from kvtier.vllm.settings import Settings
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.core.kv_cache_utils import KVCacheBlock
+    from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
 
 _PAGE_FORMAT_VERSION = 2  # bump when the arrangement of a page changes
 
@@ -46,7 +51,7 @@ class Group:
     span: int  # hash blocks per block of this group
     last_blocks: int  # trailing hash blocks that a prefix needs; 0 means all
     window: int | None  # sliding window in tokens
-    specs: dict[str, Any]  # KVCacheSpec by layer; exact only in a worker
+    specs: dict[str, KVCacheSpec]  # by layer; exact only in a worker
     order: str  # of heads (H), tokens (N) and contents (C) in a layer's block
     is_draft_window: bool = False  # as in DFlash and DSpark, only the window at the end of a prompt is read
     padded: dict[str, int] = field(default_factory=dict)  # kernel blocks per page, by layer that uses its padding
@@ -62,7 +67,7 @@ class Group:
         sizes = {name: math.prod(compute_layer_kv_cache_shape_bytes(spec, 1)) for name, spec in self.specs.items()}
         return sizes | {name: self.specs[name].page_size_bytes for name in self.padded}
 
-    def block_ids(self, table: Sequence[Any], first: int, end: int) -> list[int]:
+    def block_ids(self, table: Sequence[KVCacheBlock], first: int, end: int) -> list[int]:
         """For each hash block in [first, end), return the ID of the group's block that ends with it, or 0."""
         ids = [0] * (end - first)
         for index in range(first // self.span, min(end // self.span, len(table))):
@@ -91,7 +96,7 @@ def chain_step(groups: Sequence[Group]) -> int:
     return min((group.span for group in groups if not 0 < group.last_blocks < common), default=common)
 
 
-def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
+def stored_groups(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> list[Group]:
     """Return the groups to store. Raises IncompatibleError for unsupported configurations."""
     identity.check_causal(vllm_config, kv_cache_config)
     parallel = vllm_config.parallel_config
@@ -168,7 +173,9 @@ def _trailing_tokens_needed(group: compat.CacheGroup) -> int:
 LayoutBuilder = Callable[[Sequence[WorkerShard]], Layout]
 
 
-def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Group], revision: str) -> LayoutBuilder:
+def layout_builder(
+    vllm_config: VllmConfig, kv_cache_config: KVCacheConfig, groups: Sequence[Group], revision: str
+) -> LayoutBuilder:
     """Return a function that builds the layout from all ranks' shards. revision identifies the weights."""
     model = vllm_config.model_config
     cache = vllm_config.cache_config
@@ -211,7 +218,7 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
     return functools.partial(_add_parts, base_layout, {group.index: group for group in groups}, architectures)
 
 
-def _reshard_obstacle(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Group]) -> str:
+def _reshard_obstacle(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig, groups: Sequence[Group]) -> str:
     """Return why the configuration rules out sharing across tensor-parallel sizes, or ""."""
     is_plain = len(kv_cache_config.kv_cache_groups) == 1 and groups[0].kind in ("full_attention", "mla_attention")
     obstacles = {

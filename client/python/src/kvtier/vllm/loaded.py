@@ -10,7 +10,7 @@ import functools
 import weakref
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import torch
@@ -20,6 +20,11 @@ from kvtier._integration.logs import log_failure
 from kvtier._integration.weights import loads_other_files, model_tensors, tensor_digest
 from kvtier.errors import IncompatibleError
 from kvtier.vllm import identity
+
+if TYPE_CHECKING:
+    from vllm.lora.lora_model import LoRAModel
+    from vllm.lora.request import LoRARequest
+    from vllm.v1.worker.worker_base import WorkerWrapperBase
 
 _stamps: weakref.WeakKeyDictionary[Any, list[str]] = weakref.WeakKeyDictionary()  # by worker, from before it loaded
 _packed: weakref.WeakKeyDictionary[Any, bytes] = weakref.WeakKeyDictionary()  # by layer; see _watch_cpu_packing
@@ -35,7 +40,7 @@ class Source:
     has_other_files: bool = False  # a model has also loaded files that those digests do not cover
 
 
-def before_load(worker: Any) -> None:
+def before_load(worker: WorkerWrapperBase) -> None:
     """Start observing a worker that is about to load its model."""
     _stamps[worker] = [checkpoint.source_stamp(path) for path in identity.checkpoint_names(worker.vllm_config)]
     if worker.vllm_config.device_config.device_type == "cpu":
@@ -50,14 +55,14 @@ def _watch_cpu_packing() -> None:
     pack = utils.dispatch_cpu_unquantized_gemm
 
     @functools.wraps(pack)
-    def digest_and_pack(layer: Any, *args: Any, **kwargs: Any) -> Any:
+    def digest_and_pack(layer: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
         _packed[layer] = tensor_digest([("weight", layer.weight)])
         return pack(layer, *args, **kwargs)
 
     utils.dispatch_cpu_unquantized_gemm = digest_and_pack
 
 
-def describe_source(worker: Any) -> Source:
+def describe_source(worker: WorkerWrapperBase) -> Source:
     """Check that the checkpoints have not changed since before the worker loaded them."""
     if worker not in _stamps:
         return Source((), "a worker has not loaded kvtier's plugin: install kvtier there, and add it to VLLM_PLUGINS")
@@ -78,13 +83,13 @@ def describe_source(worker: Any) -> Source:
         return Source(files)
 
 
-def _models(worker: Any) -> dict[str, Any]:
+def _models(worker: WorkerWrapperBase) -> dict[str, torch.nn.Module]:
     """Return the worker's model and, if it has one, its draft model."""
     models = {"model": worker.get_model(), "draft": worker.get_draft_model()}
     return {role: model for role, model in models.items() if model is not None}
 
 
-def digest_weights(worker: Any) -> bytes | None:
+def digest_weights(worker: WorkerWrapperBase) -> bytes | None:
     """Digest the worker's share of the model and of the draft model. Returns None if that fails."""
     _adapters.clear()  # whatever may have written the weights may have written these too
     try:
@@ -96,7 +101,7 @@ def digest_weights(worker: Any) -> bytes | None:
         return None
 
 
-def _weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
+def _weights(model: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the tensors that identify a model. Raises IncompatibleError if a layer hides its weights."""
     yield from model_tensors(model)
     for name, layer in model.named_modules():
@@ -107,7 +112,7 @@ def _weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
             raise IncompatibleError(f"{method} keeps the weights of {name} outside its parameters")
 
 
-def _has_matrix(layer: Any) -> bool:
+def _has_matrix(layer: torch.nn.Module) -> bool:
     """Return whether a digest covers some matrix of a layer, or of the layer that it wraps for LoRA."""
     return any(inner in _packed for inner in layer.modules()) or any(
         hasattr(parameter, "partitions") or (parameter.dim() > 1 and parameter.numel() > 0)
@@ -116,7 +121,7 @@ def _has_matrix(layer: Any) -> bool:
     )
 
 
-def load_adapters(worker: Any, requests: Sequence[Any]) -> dict[int, bytes]:
+def load_adapters(worker: WorkerWrapperBase, requests: Sequence[LoRARequest]) -> dict[int, bytes]:
     """Load LoRA adapters unless the worker has them, as its next step would.
 
     Returns:
@@ -138,7 +143,7 @@ def load_adapters(worker: Any, requests: Sequence[Any]) -> dict[int, bytes]:
         return {}
 
 
-def _adapter_tensors(adapter: Any) -> Iterator[tuple[str, torch.Tensor]]:
+def _adapter_tensors(adapter: LoRAModel) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the matrices of a LoRAModel. A fused layer has a list of them, with gaps."""
     for name, layer in adapter.loras.items():
         for side, matrices in (("a", layer.lora_a), ("b", layer.lora_b)):

@@ -17,10 +17,10 @@ import json
 import re
 import uuid
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import asdict, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvtier._integration.compat import check_engine
 from kvtier._integration.logs import log, log_failure, use_vllm_logger
@@ -28,6 +28,13 @@ from kvtier._integration.settings import Options
 from kvtier.errors import IncompatibleError
 from kvtier.vllm import apis, handover, requirements, usage
 from kvtier.vllm.usage import Ticket, Usage
+
+if TYPE_CHECKING:
+    from vllm.entrypoints.scale_out.render.serving import ServingRender
+    from vllm.inputs import EngineInput
+    from vllm.outputs import RequestOutput
+    from vllm.sampling_params import SamplingParams
+    from vllm.v1.engine.async_llm import AsyncLLM
 
 Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -189,8 +196,8 @@ class _Exchange:
 class _Engine:
     """Gives prompts their tickets, and collects their usage."""
 
-    def __init__(self, client: Any, renderer: Any) -> None:
-        """Take vLLM's AsyncLLM and ServingRender. Raises IncompatibleError if the engine lacks the connector."""
+    def __init__(self, client: AsyncLLM, renderer: ServingRender) -> None:
+        """Raises IncompatibleError if the engine lacks the connector."""
         transfer = client.vllm_config.kv_transfer_config
         connector = _find_connector(vars(transfer)) if transfer is not None else None
         if connector is None:
@@ -201,10 +208,12 @@ class _Engine:
         self._grants_lifetimes = options.number("max_lifetime", 1) > 0
         self._renderer = renderer
         self._only_decodes = connector["kv_role"] == "kv_consumer"
-        self._generate = client.generate
+        self._generate: Callable[..., AsyncGenerator[RequestOutput, None]] = client.generate
         self._ask_cores = functools.partial(client.engine_core.call_utility_all_async, usage.METHOD)
 
-    def generate(self, prompt: Any, sampling_params: Any, *args: Any, **kwargs: Any) -> Any:
+    def generate(
+        self, prompt: EngineInput, sampling_params: SamplingParams, *args: Any, **kwargs: Any
+    ) -> AsyncGenerator[RequestOutput, None]:
         """Replace AsyncLLM.generate. A beam search calls that for every token, so only its first call counts."""
         if self._default_lifetime:
             # Without this key, the connector would apply the default also where an API's rules exclude it.
@@ -220,8 +229,12 @@ class _Engine:
         return self._run(exchange, prompt, sampling, lambda: self._generate(prompt, sampling, *args, **kwargs))
 
     async def _run(
-        self, exchange: _Exchange, prompt: Any, sampling: Any, generate: Callable[[], Any]
-    ) -> AsyncIterator[Any]:
+        self,
+        exchange: _Exchange,
+        prompt: EngineInput,
+        sampling: SamplingParams,
+        generate: Callable[[], AsyncGenerator[RequestOutput, None]],
+    ) -> AsyncGenerator[RequestOutput, None]:
         extra = sampling.extra_args = dict(sampling.extra_args or {})
         params = {}
         if isinstance(extra.get("kv_transfer_params"), dict):
@@ -256,7 +269,7 @@ class _Engine:
                 exchange.prompts[ticket.id] = len(output.prompt_token_ids or ()), used
                 yield output
 
-    async def _apply_cache_fields(self, ticket: Ticket, exchange: _Exchange, prompt: Any) -> Ticket:
+    async def _apply_cache_fields(self, ticket: Ticket, exchange: _Exchange, prompt: EngineInput) -> Ticket:
         """Return the ticket with the lifetime and the end that the request asks for, unless that end is not found."""
         lifetime, end = exchange.asked.lifetime, exchange.asked.end
         if end is None or not lifetime or not self._grants_lifetimes:
@@ -268,7 +281,7 @@ class _Engine:
             log_failure("finding a cache breakpoint", e)
             return ticket
 
-    async def _final_usage(self, ticket: Ticket, output: Any, samples: int) -> Usage | None:
+    async def _final_usage(self, ticket: Ticket, output: RequestOutput, samples: int) -> Usage | None:
         """Return the usage of a prompt that has ended, or None if no engine tells."""
         if samples == 1 and (used := Usage.parse((output.kv_transfer_params or {}).get(usage.KEY))):
             return used

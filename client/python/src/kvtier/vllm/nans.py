@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from vllm.platforms import current_platform
@@ -18,6 +18,10 @@ from kvtier._integration.nans import PACKED_LATENT_BYTES, Field, Findings, PageC
 from kvtier.vllm import identity, release, shards
 from kvtier.vllm.layout import Group
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.kv_cache_interface import AttentionSpec, MambaSpec
+
 # Models also use attention specs for compressors and ring buffers, which have backends of their own.
 _ATTENTION_BACKENDS = re.compile(r"CPU_ATTN|FLASH_ATTN|FLASHINFER|TRITON_ATTN|FLEX_ATTENTION|MINIMAX_M3_SPARSE$|.*MLA")
 
@@ -26,12 +30,12 @@ _ATTENTION_BACKENDS = re.compile(r"CPU_ATTN|FLASH_ATTN|FLASHINFER|TRITON_ATTN|FL
 _STATE_COUNTS = {"LINEAR": 1, "MAMBA1": 2, "MAMBA2": 2, "GDN_ATTN": 2}
 
 
-def page_check(vllm_config: Any, group: Group) -> PageCheck:
+def page_check(vllm_config: VllmConfig, group: Group) -> PageCheck:
     """Return the check for a worker's layers of a group."""
     return PageCheck((size, _field(vllm_config, group, name, size)) for name, size in group.layer_bytes.items())
 
 
-def _field(vllm_config: Any, group: Group, name: str, size: int) -> Field | None:
+def _field(vllm_config: VllmConfig, group: Group, name: str, size: int) -> Field | None:
     if not release.is_tested() or _is_draft(vllm_config, name):
         return None
     if group.recurrent:
@@ -40,7 +44,7 @@ def _field(vllm_config: Any, group: Group, name: str, size: int) -> Field | None
     return _attention_field(group.specs[name], size, backend, vllm_config.cache_config.cache_dtype)
 
 
-def _is_draft(vllm_config: Any, name: str) -> bool:
+def _is_draft(vllm_config: VllmConfig, name: str) -> bool:
     """Return whether a layer is a draft model's. It may skip tokens, and its faults cannot change the output."""
     if identity.draft_model(vllm_config) is None:
         return False
@@ -49,7 +53,7 @@ def _is_draft(vllm_config: Any, name: str) -> bool:
     return follows_target or "draft" in name or "mtp" in name
 
 
-def _recurrent_field(spec: Any, size: int) -> Field | None:
+def _recurrent_field(spec: MambaSpec, size: int) -> Field | None:
     if type(spec).__name__ != "MambaSpec" or len(spec.shapes) != _STATE_COUNTS.get(spec.mamba_type.name):
         return None
     sizes = [math.prod(shape) * dtype.itemsize for shape, dtype in zip(spec.shapes, spec.dtypes, strict=False)]
@@ -57,7 +61,7 @@ def _recurrent_field(spec: Any, size: int) -> Field | None:
     return Field.recurrent_matrix(dtype, sizes[-1], sum(sizes[:-1])) if sum(sizes) == size else None
 
 
-def _attention_field(spec: Any, size: int, backend: str, cache_dtype: str) -> Field | None:
+def _attention_field(spec: AttentionSpec, size: int, backend: str, cache_dtype: str) -> Field | None:
     is_listed = type(spec).__name__ in (*shards._PLAIN_SPECS, "MLAAttentionSpec") and _ATTENTION_BACKENDS.match(backend)
     is_special = getattr(spec, "cache_role", None) == "indexer" or getattr(spec, "model_version", None)
     if not is_listed or is_special or spec.tokens_per_state != 1:

@@ -22,7 +22,7 @@ from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import blake3
 import numpy as np
@@ -42,6 +42,13 @@ from kvtier.vllm.offloading_events import OffloadingEvents
 from kvtier.vllm.salts import media_is_unhashed, salted_hashes
 from kvtier.vllm.weights import WeightTracker
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.kv_offload.base import OffloadingEvent, OffloadingSpec, OffloadKey, ReqContext, ScheduleEndContext
+    from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
+    from vllm.v1.request import Request
+
 _PAGE_FORMAT_VERSION = 1  # bump when the contents of a page change
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
 _STORE_TIMEOUT = 1.0  # seconds to wait for space; vLLM cannot reuse the rows meanwhile
@@ -54,9 +61,9 @@ class RequestSalts:
     def __init__(self, weights: WeightTracker, has_adapters: bool) -> None:
         self.weights = weights
         self._has_adapters = has_adapters
-        self._requests: dict[str, Any] = {}
+        self._requests: dict[str, Request] = {}
 
-    def add(self, request: Any) -> None:
+    def add(self, request: Request) -> None:
         """Identify the weights of a request that vLLM is about to look up or run."""
         self.weights.identify(request)
         self._requests[request.request_id] = request
@@ -71,7 +78,7 @@ class RequestSalts:
         return os.urandom(16) if self._has_adapters else self.weights.base_salt
 
 
-def prepare_tier(config: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> RequestSalts:
+def prepare_tier(config: dict[str, Any], vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> RequestSalts:
     """Add the engine's identity to a tier's configuration, and return the salts that the tier will use.
 
     Raises:
@@ -109,7 +116,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         instance: KvtierTier = super().__new__(cls)
         return instance
 
-    def __init__(self, offloading_spec: Any, tier_type: str, **config: Any) -> None:
+    def __init__(self, offloading_spec: OffloadingSpec, tier_type: str, **config: Any) -> None:
         use_vllm_logger()
         base_params = set(inspect.signature(base.SecondaryTierManager.__init__).parameters)
         base_config = {k: config.pop(k) for k in list(config) if k in base_params}
@@ -154,12 +161,12 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         # Used only by the scheduler thread.
         self._salts: RequestSalts = engine["salts"]
         self._base_salt = b""  # that the node and the event subscribers know of
-        self._lookups: dict[Any, _Lookup] = {}
-        self._request_keys: dict[str, set[Any]] = {}
+        self._lookups: dict[OffloadKey, _Lookup] = {}
+        self._request_keys: dict[str, set[OffloadKey]] = {}
         self._began_after: dict[str, int] = {}  # by request; see Client.latest_purge
-        self._queued_lookups: list[tuple[Any, int, bytes]] = []  # key, sequence and salt
+        self._queued_lookups: list[tuple[OffloadKey, int, bytes]] = []  # key, sequence and salt
         self._batches_in_flight = self._last_sequence = 0
-        self._jobs: dict[int, tuple[Any, Future[Any]]] = {}
+        self._jobs: dict[int, tuple[TransferJob, Future[None]]] = {}
         spec_events = getattr(offloading_spec, "kv_events_config", None)
         events_enabled = events and bool(getattr(spec_events, "enable_kv_cache_events", False))
         self._events = (
@@ -167,9 +174,9 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         )
 
         # Results from the background threads.
-        self._lookup_results: queue.SimpleQueue[list[tuple[Any, int, bool]]] = queue.SimpleQueue()
+        self._lookup_results: queue.SimpleQueue[list[tuple[OffloadKey, int, bool]]] = queue.SimpleQueue()
         # Each entry is (job result, newly stored keys, their salt).
-        self._finished: queue.SimpleQueue[tuple[Any, list[Any], bytes]] = queue.SimpleQueue()
+        self._finished: queue.SimpleQueue[tuple[JobResult, list[OffloadKey], bytes]] = queue.SimpleQueue()
         self._lookup_thread = start_pool(1, "kvtier-tier-lookup")
         self._store_threads = start_pool(_TRANSFER_THREADS, "kvtier-tier-store")
         self._load_threads = start_pool(_TRANSFER_THREADS, "kvtier-tier-load")
@@ -183,7 +190,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     # Lookups are sent at the end of a step and collected in a later one.
 
-    def lookup(self, key: Any, req_context: Any) -> Any:
+    def lookup(self, key: OffloadKey, req_context: ReqContext) -> offload.LookupResult:
         self._collect_lookups()
         lookup = self._lookups.get(key)
         if lookup is None or (lookup.found is False and req_context.req_id not in lookup.requests):
@@ -198,7 +205,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             return offload.LookupResult.RETRY
         return offload.LookupResult.HIT if lookup.found else offload.LookupResult.MISS
 
-    def on_schedule_end(self, context: Any) -> None:
+    def on_schedule_end(self, context: ScheduleEndContext) -> None:
         self._collect_lookups()
         batch = [lookup for lookup in self._queued_lookups if self._is_current(*lookup[:2])]
         self._queued_lookups = []
@@ -206,13 +213,13 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             self._batches_in_flight += 1
             self._lookup_thread.submit(self._lookup_batch, batch)
 
-    def _is_current(self, key: Any, sequence: int) -> bool:
+    def _is_current(self, key: OffloadKey, sequence: int) -> bool:
         """Return whether a lookup is still wanted and has not been replaced by a newer one."""
         lookup = self._lookups.get(key)
         return lookup is not None and lookup.sequence == sequence
 
-    def _lookup_batch(self, batch: list[tuple[Any, int, bytes]]) -> None:
-        found: set[Any] = set()
+    def _lookup_batch(self, batch: list[tuple[OffloadKey, int, bytes]]) -> None:
+        found: set[OffloadKey] = set()
         try:
             for salt in {salt for _, _, salt in batch}:
                 keys = [key for key, _, other in batch if other == salt]
@@ -231,11 +238,11 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                     if self._is_current(key, sequence):
                         self._lookups[key].found = found
 
-    def on_new_request(self, req_context: Any) -> Any:
+    def on_new_request(self, req_context: ReqContext) -> Any:
         self._began_after[req_context.req_id] = self._client.latest_purge()
         return compat.tier_request_context()
 
-    def on_request_finished(self, req_context: Any) -> None:
+    def on_request_finished(self, req_context: ReqContext) -> None:
         self._began_after.pop(req_context.req_id, None)
         self._salts.remove(req_context.req_id)
         for key in self._request_keys.pop(req_context.req_id, ()):
@@ -247,25 +254,25 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     # Transfers.
 
-    def submit_store(self, job_metadata: Any) -> None:
+    def submit_store(self, job_metadata: TransferJob) -> None:
         began_after = self._began_after.get(job_metadata.req_context.req_id)
         chain = compat.offload_keys(job_metadata.req_context)
         self._submit(job_metadata, self._store_threads, partial(self._store, began_after=began_after, chain=chain))
 
-    def submit_load(self, job_metadata: Any) -> None:
+    def submit_load(self, job_metadata: TransferJob) -> None:
         if not compat.allocate_rows(job_metadata):  # vLLM expects a success, and tries again later
             self._finished.put((base.JobResult(job_metadata.job_id, True), [], b""))
             return
         deadline = time.monotonic() + self._fetch_timeout  # includes time queued for a thread
         self._submit(job_metadata, self._load_threads, partial(self._load, deadline=deadline))
 
-    def _submit(self, job: Any, threads: ThreadPoolExecutor, transfer: Any) -> None:
+    def _submit(self, job: TransferJob, threads: ThreadPoolExecutor, transfer: Any) -> None:
         keys = list(job.keys)
         rows = [int(row) for row in job.chunk_ids]
         salt = self._salts.get(job.req_context.req_id)
         self._jobs[job.job_id] = job, threads.submit(self._run, job, transfer, keys, rows, salt)
 
-    def _run(self, job: Any, transfer: Any, keys: list[Any], rows: list[int], salt: bytes) -> None:
+    def _run(self, job: TransferJob, transfer: Any, keys: list[OffloadKey], rows: list[int], salt: bytes) -> None:
         """Run a transfer on a background thread and queue its result, also if it fails."""
         start = time.monotonic()
         succeeded = [False] * len(keys)
@@ -281,7 +288,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             log_failure("load" if job.is_promotion else "store", e)
         self._finished.put((self._job_result(job, keys, succeeded, time.monotonic() - start), new_keys, salt))
 
-    def _job_result(self, job: Any, keys: list[Any], succeeded: list[bool], seconds: float) -> Any:
+    def _job_result(self, job: TransferJob, keys: list[OffloadKey], succeeded: list[bool], seconds: float) -> JobResult:
         succeeded_keys = [key for key, ok in zip(keys, succeeded, strict=True) if ok]
         return base.JobResult(
             job.job_id,
@@ -292,8 +299,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         )
 
     def _store(
-        self, keys: list[Any], rows: list[int], salt: bytes, began_after: int | None, chain: list[Any]
-    ) -> tuple[list[bool], list[Any]]:
+        self, keys: list[OffloadKey], rows: list[int], salt: bytes, began_after: int | None, chain: list[OffloadKey]
+    ) -> tuple[list[bool], list[OffloadKey]]:
         """Store rows of the request whose keys are chain. Returns each key's success, and the keys that are new."""
         # vLLM keeps a job's keys in a set, but the node takes each block for the parent of the next.
         positions = {key: position for position, key in enumerate(chain)}
@@ -316,13 +323,15 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         stored = {key for key, outcome in zip(ordered, outcomes, strict=True) if outcome.stored}
         return [key in stored for key in keys], new_keys
 
-    def _parent_of(self, key: Any, chain: list[Any], salt: bytes) -> bytes:
+    def _parent_of(self, key: OffloadKey, chain: list[OffloadKey], salt: bytes) -> bytes:
         """Return the hash of the key before `key` in its KV cache group, or b"" if there is none."""
         group = offload.get_offload_group_idx(key)
         earlier = reversed(chain[: chain.index(key)] if key in chain else [])
         return next((salted_hashes([k], salt)[0] for k in earlier if offload.get_offload_group_idx(k) == group), b"")
 
-    def _load(self, keys: list[Any], rows: list[int], salt: bytes, deadline: float) -> tuple[list[bool], list[Any]]:
+    def _load(
+        self, keys: list[OffloadKey], rows: list[int], salt: bytes, deadline: float
+    ) -> tuple[list[bool], list[OffloadKey]]:
         """Copy pages into rows. Returns each key's success and, to match `_store`, an empty list."""
         hashes = salted_hashes(keys, salt)
         succeeded = [False] * len(keys)
@@ -345,7 +354,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             if self._events is not None:
                 self._events.clear()
 
-    def get_finished_jobs(self) -> Iterable[Any]:
+    def get_finished_jobs(self) -> Iterable[JobResult]:
         self._announce_new_weights()
         results = []
         with contextlib.suppress(queue.Empty):
@@ -360,7 +369,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                     self._events.stored(salted_hashes(new_keys, salt), new_keys)
         return results
 
-    def _mark_misses(self, job: Any, result: Any) -> None:
+    def _mark_misses(self, job: TransferJob, result: JobResult) -> None:
         """Turn keys that failed to load into misses for the requests that wait for them."""
         if job is None or not job.is_promotion:
             return
@@ -377,7 +386,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             or not self._lookup_results.empty()
         )
 
-    def take_events(self) -> Iterable[Any]:
+    def take_events(self) -> Iterable[OffloadingEvent]:
         return self._events.take_events() if self._events is not None else ()
 
     def drain_jobs(self) -> None:
@@ -409,7 +418,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._rows = np.empty((0, 0), np.uint8)  # vLLM unmaps the region next
 
 
-def _build_layout(spec: Any, row_bytes: int, engine: dict[str, Any]) -> Layout:
+def _build_layout(spec: OffloadingSpec, row_bytes: int, engine: dict[str, Any]) -> Layout:
     """Build the namespace layout. It omits the hash function, since different functions never collide."""
     config = spec.config
     parallel = config.parallel

@@ -6,7 +6,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING
 
 from vllm.v1.kv_offload import base as offload
 
@@ -14,22 +14,31 @@ from kvtier.client import Client
 from kvtier.types import Namespace, Tier
 from kvtier.vllm.poller import MAX_PUBLISHED, POLL_BATCH, TierPoller
 
+if TYPE_CHECKING:
+    from vllm.v1.kv_offload.base import OffloadKey
+
 _OWNER = "kvtier"
 
 
 class OffloadingEvents:
     """Generates the offloading tier's events. Called from vLLM's scheduler thread."""
 
-    def __init__(self, client: Client, namespace: Callable[[], Namespace], medium: Any, locality: Any) -> None:
+    def __init__(
+        self,
+        client: Client,
+        namespace: Callable[[], Namespace],
+        medium: offload.Medium,
+        locality: offload.Locality | None,
+    ) -> None:
         self._medium = medium
         self._locality = locality
         self._lock = threading.Lock()
         # Hash to vLLM key, least recently polled first.
-        self._published: OrderedDict[bytes, Any] = OrderedDict()
-        self._events: list[Any] = []
+        self._published: OrderedDict[bytes, OffloadKey] = OrderedDict()
+        self._events: list[offload.OffloadingEvent] = []
         self._poller = TierPoller(client, namespace, self._next_batch, self._update_tiers)
 
-    def _emit_locked(self, keys: list[Any], removed: bool) -> None:
+    def _emit_locked(self, keys: list[OffloadKey], removed: bool) -> None:
         if keys:  # removal_expected makes vLLM keep a chunk's metadata until its removal
             self._events.append(
                 offload.OffloadingEvent(
@@ -37,7 +46,7 @@ class OffloadingEvents:
                 )
             )
 
-    def stored(self, hashes: Sequence[bytes], keys: Sequence[Any]) -> None:
+    def stored(self, hashes: Sequence[bytes], keys: Sequence[OffloadKey]) -> None:
         """Queue events for newly stored chunks. Beyond MAX_PUBLISHED, the oldest are reported as removed."""
         with self._lock:
             new_chunks = {
@@ -78,7 +87,7 @@ class OffloadingEvents:
         """Return whether events are waiting to be collected."""
         return bool(self._events)
 
-    def take_events(self) -> list[Any]:
+    def take_events(self) -> list[offload.OffloadingEvent]:
         """Return the events since the last call."""
         with self._lock:
             events = self._events

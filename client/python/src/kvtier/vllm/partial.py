@@ -8,7 +8,7 @@ length, because a state is valid at one position only. See docs/design/vllm-conn
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import blake3
 
@@ -16,10 +16,16 @@ from kvtier.types import BLOCK_HASH_BYTES
 from kvtier.vllm import compat, identity, release
 from kvtier.vllm.layout import Group, WorkerShard, alignment
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
+
 _SUFFIX = b"\0partial"  # by which a node recognizes the hash; see docs/reference/formats.md
 
 
-def obstacle(vllm_config: Any, manager: Any, groups: Sequence[Group], shards: Sequence[WorkerShard]) -> str:
+def obstacle(
+    vllm_config: VllmConfig, manager: KVCacheManager, groups: Sequence[Group], shards: Sequence[WorkerShard]
+) -> str:
     """Return why a recurrent model gets no partial blocks, or "". manager is vLLM's KVCacheManager."""
     attention = [group for group in groups if not group.recurrent]
     indexes = {group.index for group in attention}
@@ -36,7 +42,7 @@ def obstacle(vllm_config: Any, manager: Any, groups: Sequence[Group], shards: Se
     return next((reason for reason, applies in obstacles.items() if applies), "")
 
 
-def reserve_blocks_for_copies(manager: Any, groups: Sequence[Group]) -> None:
+def reserve_blocks_for_copies(manager: KVCacheManager, groups: Sequence[Group]) -> None:
     """Make vLLM's KVCacheManager admit a load only if a block per recurrent group stays free.
 
     A hit can end at the prompt's own last hash boundary, as after a preemption or a retry. vLLM then copies the

@@ -10,14 +10,19 @@ from __future__ import annotations
 import functools
 import logging
 import weakref
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvtier.vllm import inputs
 from kvtier.vllm.inplace.plugin import register_backends
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.engine.core import EngineCore
+    from vllm.v1.worker.worker_base import WorkerWrapperBase
+
 log = logging.getLogger("kvtier")
 
-_cores: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()  # by VllmConfig.instance_id
+_cores: weakref.WeakValueDictionary[str, EngineCore] = weakref.WeakValueDictionary()  # by VllmConfig.instance_id
 
 
 @functools.cache
@@ -36,12 +41,12 @@ def register() -> None:
 
     # The core's constructor is already running when it loads plugins. It calls this before it creates connectors.
     @functools.wraps(initialize_kv_caches)
-    def record_core(core: Any, *args: Any, **kwargs: Any) -> Any:
+    def record_core(core: EngineCore, *args: Any, **kwargs: Any) -> Any:
         _cores[core.vllm_config.instance_id] = core
         return initialize_kv_caches(core, *args, **kwargs)
 
     @functools.wraps(init_device)
-    def observe_worker(worker: Any, *args: Any, **kwargs: Any) -> Any:
+    def observe_worker(worker: WorkerWrapperBase, *args: Any, **kwargs: Any) -> Any:
         result = init_device(worker, *args, **kwargs)
         if worker.vllm_config.kv_transfer_config is not None:
             try:
@@ -56,6 +61,6 @@ def register() -> None:
     WorkerWrapperBase.init_device = observe_worker
 
 
-def engine_core(vllm_config: Any) -> Any:
+def engine_core(vllm_config: VllmConfig) -> EngineCore | None:
     """Return the EngineCore that this process runs with a configuration, or None."""
     return _cores.get(vllm_config.instance_id)

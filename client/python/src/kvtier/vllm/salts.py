@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Hashable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING
 
 import blake3
 import numpy as np
@@ -18,13 +18,20 @@ from kvtier._integration.logs import log_failure
 from kvtier.hashing import block_hash
 from kvtier.types import BLOCK_HASH_BYTES, unpack_hashes
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.lora.request import LoRARequest
+    from vllm.v1.core.kv_cache_utils import BlockHash
+    from vllm.v1.kv_offload.base import OffloadKey
+    from vllm.v1.request import Request
+
 log = logging.getLogger("kvtier")
 
 _MAX_ADAPTERS = 4096  # between two resets; the pages of further adapters are private
 _BASE = "the model"  # the key of blocks that no adapter affects
 
 
-def salted_hashes(hashes: Iterable[Any], salt: bytes) -> list[bytes]:
+def salted_hashes(hashes: Iterable[BlockHash | OffloadKey], salt: bytes) -> list[bytes]:
     """Convert vLLM's hashes to kvtier block hashes. For 32-byte hashes, it makes no call per block.
 
     The salt's digest is XORed in. Equal results under different salts would need two prefixes whose
@@ -39,13 +46,13 @@ def salted_hashes(hashes: Iterable[Any], salt: bytes) -> list[bytes]:
     return unpack_hashes((rows ^ np.frombuffer(blake3.blake3(salt).digest(), np.uint8)).tobytes())
 
 
-def media_is_unhashed(vllm_config: Any) -> bool:
+def media_is_unhashed(vllm_config: VllmConfig) -> bool:
     """Return whether vLLM identifies media by a counter, whose values collide between engines."""
     media = vllm_config.model_config.multimodal_config
     return not (media is None or media.mm_processor_cache_gb or vllm_config.cache_config.enable_prefix_caching)
 
 
-def lora_settings(vllm_config: Any) -> str:
+def lora_settings(vllm_config: VllmConfig) -> str:
     """Describe how the engine applies LoRA adapters. Empty if LoRA is disabled."""
     lora = vllm_config.lora_config
     if lora is None:
@@ -108,7 +115,7 @@ class HashSalts:
         self.is_private = False
 
     @classmethod
-    def from_config(cls, vllm_config: Any) -> HashSalts:
+    def from_config(cls, vllm_config: VllmConfig) -> HashSalts:
         unhashed_media = media_is_unhashed(vllm_config)
         if unhashed_media:
             log.warning(
@@ -165,15 +172,15 @@ class HashSalts:
         """Note that the encoder cache is empty."""
         self._embeddings.clear()
 
-    def has_seen(self, lora: Any) -> bool:
+    def has_seen(self, lora: LoRARequest) -> bool:
         """Return whether an adapter has been used since the prefix cache was empty."""
         return _adapter_key(lora) in self._blocks.digests
 
-    def last_digest(self, lora: Any) -> bytes | None:
+    def last_digest(self, lora: LoRARequest) -> bytes | None:
         """Return the one digest with which an adapter has been used since then, if any."""
         return self._blocks.digests.get(_adapter_key(lora))
 
-    def for_request(self, request: Any, adapter: bytes | None) -> bytes | None:
+    def for_request(self, request: Request, adapter: bytes | None) -> bytes | None:
         """Record that a request uses the current weights, and return its salt.
 
         Args:
@@ -209,6 +216,6 @@ class HashSalts:
         return (self.base if is_pure else self._private) + suffix
 
 
-def _adapter_key(lora: Any) -> tuple[str, str]:
+def _adapter_key(lora: LoRARequest) -> tuple[str, str]:
     """Return what vLLM's hashes cover of an adapter."""
     return lora.lora_name, lora.lora_path

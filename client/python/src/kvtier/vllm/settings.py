@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.settings import CommonSettings, Options, reject_misplaced
 from kvtier.errors import InvalidError
 from kvtier.types import MAX_LIFETIME
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
 
 
 @dataclass(frozen=True)
@@ -35,7 +38,7 @@ class Settings:
     default_lifetime: float
 
     @classmethod
-    def from_config(cls, vllm_config: Any) -> Settings:
+    def from_config(cls, vllm_config: VllmConfig) -> Settings:
         """Parse the settings. Raises InvalidError for an unknown key or an invalid value."""
         transfer = vllm_config.kv_transfer_config
         options = Options(transfer.kv_connector_extra_config or {}, "kv_connector_extra_config", prefix="kvtier.")
@@ -69,7 +72,7 @@ class Settings:
         return settings
 
 
-def check_placement(vllm_config: Any) -> None:
+def check_placement(vllm_config: VllmConfig) -> None:
     """Raise InvalidError if an engine's own configuration has one of kvtier's keys where no adapter would see it."""
     right_place = "the kv_connector_extra_config of kvtier's connector, or without the prefix to KvtierTier's entry"
     reject_misplaced(getattr(vllm_config, "additional_config", None), "--additional-config", right_place)

@@ -10,7 +10,7 @@ import dataclasses
 import itertools
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import blake3
 import torch
@@ -22,6 +22,11 @@ from kvtier._integration.blocks import TokenOrder
 from kvtier.vllm import compat, identity, release
 from kvtier.vllm.layout import Group, WorkerShard
 
+if TYPE_CHECKING:
+    from vllm.config import ParallelConfig, VllmConfig
+    from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
+    from vllm.v1.kv_cache_interface import KVCacheSpec
+
 # These GPU backends store a token's keys and then its values, head by head, in the layout's order.
 _PACKED_BACKENDS = ("FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
 # MiniMax-M3 divides the heads of its sparse attention as usual, but every rank computes the same index keys.
@@ -32,7 +37,7 @@ _LATENT_SPECS = ("MLAAttentionSpec", "SelfAddressedMLASpec")
 _KV_HEADS_KEY = re.compile(r"(key_value|kv)_heads?(_num)?$|heads_in_group$|query_groups$|query_group_num$")
 
 
-def divide_group(vllm_config: Any, group: Group, caches: Mapping[str, torch.Tensor]) -> list[Group]:
+def divide_group(vllm_config: VllmConfig, group: Group, caches: Mapping[str, torch.Tensor]) -> list[Group]:
     """Return the sets of a worker's layers in a group that each form a shard, with `Group.padded` filled in.
 
     Layers that every rank has in full are separated from divided ones, so that they are stored only once.
@@ -68,7 +73,7 @@ def whole_pages(group: Group, caches: Mapping[str, torch.Tensor], count: int) ->
     return views
 
 
-def describe_shard(vllm_config: Any, group: Group, rank: int, caches: Mapping[str, torch.Tensor]) -> WorkerShard:
+def describe_shard(vllm_config: VllmConfig, group: Group, rank: int, caches: Mapping[str, torch.Tensor]) -> WorkerShard:
     """Describe a worker's layers of a group. rank is pp_rank * tp_size + tp_rank."""
     modules = vllm_config.compilation_config.static_forward_context
     backends = {name: _backend(modules.get(name)) for name in group.specs}
@@ -101,7 +106,7 @@ def describe_shard(vllm_config: Any, group: Group, rank: int, caches: Mapping[st
     )
 
 
-def token_order(parallel: Any, group: Group, shard: WorkerShard, rank: int) -> TokenOrder:
+def token_order(parallel: ParallelConfig, group: Group, shard: WorkerShard, rank: int) -> TokenOrder:
     """Return where a worker's pages have the tokens of a block."""
     is_sharded = all(spec.dcp_sharded for spec in group.specs.values())
     ranks = parallel.decode_context_parallel_size if is_sharded else 1
@@ -123,7 +128,7 @@ def _token_shapes(
     return tuple((len(list(run)), *shape) for shape, run in itertools.groupby(shapes))
 
 
-def _is_plain_latent(spec: Any, size: int) -> bool:
+def _is_plain_latent(spec: KVCacheSpec, size: int) -> bool:
     """Return whether a layer of `size` bytes per block is one MLA vector per token, with no scales in the page."""
     if type(spec).__name__ not in _LATENT_SPECS or not (current_platform.is_cuda() or current_platform.is_cpu()):
         return False
@@ -132,19 +137,19 @@ def _is_plain_latent(spec: Any, size: int) -> bool:
     return has_numbers and not is_indexer and size == spec.block_size * spec.head_size * spec.dtype.itemsize
 
 
-def _is_replicated(spec: Any, backend: str) -> bool:
+def _is_replicated(spec: KVCacheSpec, backend: str) -> bool:
     """Return whether all tensor-parallel ranks have the same bytes of a layer."""
     is_minimax = backend == _MINIMAX_INDEXER and current_platform.is_cuda() and release.is_tested()
     return is_minimax or getattr(spec, "max_tp_shards", None) == 1
 
 
-def _has_whole_heads(spec: Any, backend: str) -> bool:
+def _has_whole_heads(spec: KVCacheSpec, backend: str) -> bool:
     """Return whether ranks with the same heads of a layer have the same bytes."""
     is_minimax = backend in _MINIMAX_BACKENDS and current_platform.is_cuda() and release.is_tested()
     return is_minimax or _is_plain(spec, backend)
 
 
-def _backend(module: Any) -> str:
+def _backend(module: AttentionLayerBase) -> str:
     """Return the name of a layer's attention backend, or "" if it has none."""
     try:
         return str(module.get_attn_backend().get_name())
@@ -152,7 +157,7 @@ def _backend(module: Any) -> str:
         return ""
 
 
-def _is_plain(spec: Any, backend: str) -> bool:
+def _is_plain(spec: KVCacheSpec, backend: str) -> bool:
     """Return whether each head of a layer has its own bytes, which do not depend on the other heads."""
     if type(spec).__name__ not in _PLAIN_SPECS or not release.is_tested():
         return False
@@ -161,7 +166,7 @@ def _is_plain(spec: Any, backend: str) -> bool:
     return not is_repacked and spec.kv_quant_mode.name in modes
 
 
-def _spec_format(spec: Any, backend: str, is_plain: bool, kv_heads: int) -> str:
+def _spec_format(spec: KVCacheSpec, backend: str, is_plain: bool, kv_heads: int) -> str:
     """Describe a layer's bytes. Where possible, this depends on neither the release nor the parallel size."""
     if is_plain:
         heads = f"{kv_heads} in total" if kv_heads else spec.num_kv_heads
@@ -171,14 +176,14 @@ def _spec_format(spec: Any, backend: str, is_plain: bool, kv_heads: int) -> str:
     return f"{spec!r} {'' if getattr(spec, 'max_tp_shards', None) == 1 else backend}"
 
 
-def _scales(spec: Any, module: Any) -> list[Any]:
+def _scales(spec: KVCacheSpec, module: AttentionLayerBase) -> list[Any]:
     """Return the scales of a quantized layer. Ranks or engines with other scales cannot share its pages."""
     if not getattr(spec, "kv_quant_mode", 0):
         return []
     return [scale.tolist() for name in ("_k_scale", "_v_scale") if (scale := getattr(module, name, None)) is not None]
 
 
-def _total_kv_heads(vllm_config: Any, group: Group, backends: Mapping[str, str]) -> int:
+def _total_kv_heads(vllm_config: VllmConfig, group: Group, backends: Mapping[str, str]) -> int:
     """Return the KV heads that the ranks divide in every layer of a group, or 0 if that is not certain."""
     specs = group.specs.values()
     if all(map(_is_replicated, specs, backends.values())):
@@ -210,7 +215,7 @@ def _total_kv_heads(vllm_config: Any, group: Group, backends: Mapping[str, str])
     )
 
 
-def _replicas(parallel: Any, rank: int, kv_heads: int) -> tuple[int, ...]:
+def _replicas(parallel: ParallelConfig, rank: int, kv_heads: int) -> tuple[int, ...]:
     """Return the ranks that hold the same bytes as rank, including itself."""
     count = max(parallel.tensor_parallel_size // kv_heads, 1) if kv_heads else 1
     context = parallel.decode_context_parallel_size

@@ -5,7 +5,7 @@ It relies on as little of vLLM as possible, and imports the real connector only 
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
@@ -15,6 +15,11 @@ from kvtier.errors import InvalidError
 from kvtier.vllm import handover, release
 from kvtier.vllm.settings import Settings
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.request import Request
+
 
 class EmptyPlan(base.KVConnectorMetadata):  # type: ignore[misc]
     """The instructions for a step without transfers."""
@@ -23,7 +28,9 @@ class EmptyPlan(base.KVConnectorMetadata):  # type: ignore[misc]
 class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[misc]
     """Caches nothing. With allow_untested_version, creating it returns the real connector if that fits."""
 
-    def __new__(cls, vllm_config: Any, role: Any, kv_cache_config: Any = None) -> Any:
+    def __new__(
+        cls, vllm_config: VllmConfig, role: base.KVConnectorRole, kv_cache_config: KVCacheConfig | None = None
+    ) -> Any:
         use_vllm_logger()
         settings = Settings.from_config(vllm_config)
         reason = release.untested_reason("kvtier.allow_untested_version")
@@ -43,7 +50,9 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         run_without_cache(reason, fatal=settings.fail_on_untested_version)
         return super().__new__(cls)
 
-    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any = None) -> None:
+    def __init__(
+        self, vllm_config: VllmConfig, role: base.KVConnectorRole, kv_cache_config: KVCacheConfig | None = None
+    ) -> None:
         super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
 
     @property
@@ -65,7 +74,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         except Exception:  # the log has the warning too
             return None
 
-    def on_new_request(self, request: Any) -> None:
+    def on_new_request(self, request: Request) -> None:
         if hasattr(request, "kv_transfer_params"):
             handover.hide_flag(request)
 

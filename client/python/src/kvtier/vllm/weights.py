@@ -11,13 +11,20 @@ import functools
 import logging
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import blake3
 
 from kvtier._integration.logs import log_failure
 from kvtier.vllm import handover, identity, loaded, plugin
 from kvtier.vllm.salts import HashSalts
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.lora.request import LoRARequest
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.engine.core import EngineCore
+    from vllm.v1.request import Request
 
 log = logging.getLogger("kvtier")
 
@@ -42,7 +49,7 @@ class WeightTracker:
         revision: Identifies the weights at startup, for the namespace.
     """
 
-    def __init__(self, vllm_config: Any, *, is_only_cache: bool) -> None:
+    def __init__(self, vllm_config: VllmConfig, *, is_only_cache: bool) -> None:
         """Identify the weights at startup. Call it while the engine core creates its scheduler.
 
         Args:
@@ -91,7 +98,7 @@ class WeightTracker:
 
     # Calls that can change weights.
 
-    def _watch(self, core: Any) -> None:
+    def _watch(self, core: EngineCore) -> None:
         """Observe the engine core's public methods, which the HTTP server and the Python API both call."""
         for name in ("resume_scheduler", "wake_up", "set_weight_version"):
             _observe(core, name, before=self.mark)
@@ -137,13 +144,13 @@ class WeightTracker:
         """Return whether a current result of `salt` names the weights, instead of being private."""
         return self._salts.is_shared(salt)
 
-    def is_identified(self, request: Any) -> bool:
+    def is_identified(self, request: Request) -> bool:
         """Return whether `salt` is up to date for a request that is not running."""
         lora = request.lora_request
         knows_adapter = lora is None or lora.lora_int_id in self._adapters
         return not self._is_marked and knows_adapter
 
-    def identify(self, request: Any) -> None:
+    def identify(self, request: Request) -> None:
         """Bring `salt` up to date for a request that vLLM is about to admit."""
         self._verify()
 
@@ -157,7 +164,7 @@ class WeightTracker:
             in_use = {other.lora_int_id: other for other in running if other is not None}
             self._load_adapters([*in_use.values(), lora])
 
-    def prepare_step(self, output: Any) -> list[Any]:
+    def prepare_step(self, output: SchedulerOutput) -> list[Request]:
         """Bring `salt` up to date for the requests of a SchedulerOutput.
 
         Returns:
@@ -191,7 +198,7 @@ class WeightTracker:
         """Return all that a salt depends on besides its request."""
         return self._salts.version, dict(self._adapters)
 
-    def _settle(self, requests: Sequence[Any]) -> list[Any]:
+    def _settle(self, requests: Sequence[Request]) -> list[Request]:
         """Record which weights compute the requests' blocks, saved or not. Returns those that needed it."""
         if (inputs := self._salt_inputs()) != self._settled_inputs:
             self._settled_inputs = inputs
@@ -208,7 +215,7 @@ class WeightTracker:
         """Make `prepare_step` return each running request once more."""
         self._settled.clear()
 
-    def salt(self, request: Any) -> bytes | None:
+    def salt(self, request: Request) -> bytes | None:
         """Return the salt of a request's block hashes, or None if it must bypass the cache. Never blocks."""
         lora = request.lora_request
         if lora is None or lora.load_inplace:
@@ -231,7 +238,7 @@ class WeightTracker:
         digests = self._call_workers(loaded.digest_weights)
         return blake3.blake3(b"".join(digests)).digest() if digests and all(digests) else None
 
-    def _load_adapters(self, loras: Sequence[Any]) -> None:
+    def _load_adapters(self, loras: Sequence[LoRARequest]) -> None:
         """Have the workers load adapters, and learn which ones they now have."""
         by_worker = self._call_workers(loaded.load_adapters, loras) or [{}]
         common = set(by_worker[0]).intersection(*by_worker)
@@ -251,7 +258,7 @@ class WeightTracker:
             return []
 
 
-def _has_stable_parameters(vllm_config: Any) -> bool:
+def _has_stable_parameters(vllm_config: VllmConfig) -> bool:
     """Return whether the workers' parameters hold all weights, in fixed places, so that a digest is meaningful."""
     parallel = vllm_config.parallel_config
     has_foreign_experts = parallel.data_parallel_size > 1 and vllm_config.model_config.is_moe
@@ -259,14 +266,16 @@ def _has_stable_parameters(vllm_config: Any) -> bool:
     return not (parallel.enable_eplb or has_foreign_experts or layers_share_buffers)
 
 
-def _has_other_connectors(vllm_config: Any) -> bool:
+def _has_other_connectors(vllm_config: VllmConfig) -> bool:
     """Return whether an engine can load blocks or media embeddings through a connector other than kvtier's."""
     transfer = vllm_config.kv_transfer_config
     names = list(handover.connector_names(transfer.kv_connector, transfer.kv_connector_extra_config))
     return len(names) > 1 or vllm_config.ec_transfer_config is not None
 
 
-def _observe(core: Any, name: str, before: Callable[..., None], after: Callable[..., None] | None = None) -> None:
+def _observe(
+    core: EngineCore, name: str, before: Callable[..., None], after: Callable[..., None] | None = None
+) -> None:
     """Call before with a method's arguments, and after with its result and arguments. Only this core is affected."""
     method = getattr(core, name)
 

@@ -8,7 +8,7 @@ import logging
 import math
 import queue
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -37,12 +37,15 @@ from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.settings import Settings
 from kvtier.vllm.shards import describe_shard, divide_group, token_order, whole_pages
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+
 log = logging.getLogger("kvtier")
 
 _LOAD_THREADS = 2  # concurrent copies
 
 
-def current_rank(vllm_config: Any) -> int:
+def current_rank(vllm_config: VllmConfig) -> int:
     """Return this worker's rank within its engine, as pp_rank * tp_size + tp_rank."""
     stage_start = parallel_state.get_pp_group().rank_in_group * vllm_config.parallel_config.tensor_parallel_size
     return int(stage_start + parallel_state.get_tensor_model_parallel_rank())
@@ -53,7 +56,7 @@ def _device_uuid(device: torch.device) -> str:
     return str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
 
 
-def _pin_settings(vllm_config: Any, settings: Settings, rank: int, page_bytes: int) -> PinSettings:
+def _pin_settings(vllm_config: VllmConfig, settings: Settings, rank: int, page_bytes: int) -> PinSettings:
     """Return the settings for one of the workers that share this machine's driver, in all data-parallel ranks."""
     parallel = vllm_config.parallel_config
     return dataclasses.replace(
@@ -103,7 +106,7 @@ class Worker:
 
     def __init__(
         self,
-        vllm_config: Any,
+        vllm_config: VllmConfig,
         settings: Settings,
         groups: Sequence[Group],
         caches: Mapping[str, torch.Tensor],
@@ -193,7 +196,7 @@ class Worker:
 
     def _enable_in_place(
         self,
-        vllm_config: Any,
+        vllm_config: VllmConfig,
         settings: Settings,
         groups: Sequence[Group],
         caches: Mapping[str, torch.Tensor],

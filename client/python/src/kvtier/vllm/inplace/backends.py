@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import functools
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 from kvtier.types import UNIT_BYTES
 from kvtier.vllm.inplace.table import PageTable
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.attention.backend import AttentionBackend, AttentionLayer
 
 
 class TranslatedReads:
@@ -28,7 +32,16 @@ class TranslatedReads:
             cache.shape, (UNIT_BYTES // cache.element_size(), *cache.stride()[1:])
         )
 
-    def forward(self, layer: Any, query: Any, key: Any, value: Any, kv_cache: Any, *args: Any, **kwargs: Any) -> Any:
+    def forward(
+        self,
+        layer: AttentionLayer,
+        query: torch.Tensor,
+        key: torch.Tensor,
+        value: torch.Tensor,
+        kv_cache: torch.Tensor,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
         # This only reads. vLLM writes in a separate call, with its own tensor and slot mapping.
         cache = kv_cache if self.page_table is None else self._unit_strided_cache
         return super().forward(layer, query, key, value, cache, *args, **kwargs)  # type: ignore[misc]
@@ -38,7 +51,7 @@ class _TranslatedTables:
     """A mixin for a backend's AttentionMetadataBuilder that replaces block IDs with PageTable entries."""
 
     supports_update_block_table = False  # update_block_table would skip the translation in build
-    vllm_config: Any
+    vllm_config: VllmConfig
     layer_names: list[str]
     _translated: torch.Tensor | None = None  # allocated once, because CUDA graphs capture its address
 
@@ -59,7 +72,7 @@ class _TranslatedTables:
 
 
 @functools.cache
-def make_in_place_backend(base_backend: Any) -> type:
+def make_in_place_backend(base_backend: type[AttentionBackend]) -> type:
     """Derive an in-place backend from CPU_ATTN or TRITON_ATTN."""
     impl = type("InPlaceImpl", (TranslatedReads, base_backend.get_impl_cls()), {})
     builder = type("InPlaceMetadataBuilder", (_TranslatedTables, base_backend.get_builder_cls()), {})

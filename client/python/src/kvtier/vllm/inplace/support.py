@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from vllm.platforms import current_platform
@@ -19,18 +19,22 @@ from kvtier.vllm.inplace.backends import TranslatedReads
 from kvtier.vllm.layout import Group
 from kvtier.vllm.settings import Settings
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 
-def is_requested(vllm_config: Any) -> bool:
+
+def is_requested(vllm_config: VllmConfig) -> bool:
     """Return whether vLLM should be set up for in-place reads, before its KV cache exists."""
     return not config_unsupported_reason(vllm_config, Settings.from_config(vllm_config))
 
 
-def block_major_layout(vllm_config: Any) -> str:
+def block_major_layout(vllm_config: VllmConfig) -> str:
     """Return the block-major layout that keeps the platform's default order inside a block."""
     return "BLHNC" if vllm_config.device_config.device_type == "cpu" else "BLNHC"
 
 
-def unverified_platform(vllm_config: Any) -> str:
+def unverified_platform(vllm_config: VllmConfig) -> str:
     """Describe the platform, such as "on GPU hardware", if no engine test covers it. Otherwise ""."""
     if vllm_config.device_config.device_type != "cpu":
         return "on GPU hardware"
@@ -42,7 +46,7 @@ def unverified_platform(vllm_config: Any) -> str:
     return ""
 
 
-def config_unsupported_reason(vllm_config: Any, settings: Settings) -> str:
+def config_unsupported_reason(vllm_config: VllmConfig, settings: Settings) -> str:
     """Return why the engine's configuration does not support in-place reads, or "" if it does."""
     if settings.load_mode == "copy":
         return "kvtier.load_mode is copy"
@@ -70,7 +74,9 @@ def config_unsupported_reason(vllm_config: Any, settings: Settings) -> str:
     return next((reason for reason, applies in unsupported.items() if applies), "")
 
 
-def cache_unsupported_reason(groups: Sequence[Group], blocks: Sequence[Blocks], layers: Mapping[str, Any]) -> str:
+def cache_unsupported_reason(
+    groups: Sequence[Group], blocks: Sequence[Blocks], layers: Mapping[str, AttentionLayerBase]
+) -> str:
     """Return why a worker's KV cache or attention layers do not support in-place reads, or "" if they do."""
     if any(group.kind not in ("full_attention", "sliding_window") or group.span != 1 for group in groups):
         return "it needs full or sliding-window attention with one block size"

@@ -10,12 +10,15 @@ from __future__ import annotations
 import itertools
 import time
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from vllm.v1.core.kv_cache_utils import KVCacheBlock
 
 from kvtier._integration.jobs import BlockIDs
 from kvtier._integration.logs import log_failure
+
+if TYPE_CHECKING:
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 _PAUSE_AFTER_FAILURE = 10.0  # seconds for which loads are copied after a mapping has failed
 
@@ -24,9 +27,11 @@ _PAUSE_AFTER_FAILURE = 10.0  # seconds for which loads are copied after a mappin
 class _Mapping:
     """The virtual blocks of one load. They share a lease, so they are freed together."""
 
-    blocks: list[Any]
-    entries: list[tuple[list[Any], int]]  # until it is settled, the block table and index that each block is for
-    last_used: Any  # the block last seen in use, which saves a scan in most steps
+    blocks: list[KVCacheBlock]
+    entries: list[
+        tuple[list[KVCacheBlock], int]
+    ]  # until it is settled, the block table and index that each block is for
+    last_used: KVCacheBlock  # the block last seen in use, which saves a scan in most steps
 
     def in_use(self) -> bool:
         """Return whether a request refers to any block. The pool itself holds one reference to each."""
@@ -47,14 +52,14 @@ class VirtualBlockPool:
         size: The number of pages that the current mappings pin.
     """
 
-    def __init__(self, manager: Any) -> None:
+    def __init__(self, manager: KVCacheManager) -> None:
         self.capacity = 0
         self.size = 0
         self._pool = manager.block_pool
         self._managers = manager.coordinator.single_type_managers
         self._ids = itertools.count(1)
         self._mappings: dict[int, _Mapping] = {}
-        self._free_blocks: list[Any] = []
+        self._free_blocks: list[KVCacheBlock] = []
         self._paused_until = 0.0
 
     def reserve(self, request_id: str, first: int, end: int) -> tuple[int, BlockIDs]:
@@ -108,7 +113,7 @@ class VirtualBlockPool:
         if not mapped:
             self._paused_until = time.monotonic() + _PAUSE_AFTER_FAILURE
 
-    def _take_block(self) -> Any:
+    def _take_block(self) -> KVCacheBlock:
         """Return a virtual block, reusing a freed one if possible."""
         if self._free_blocks:
             block = self._free_blocks.pop()
