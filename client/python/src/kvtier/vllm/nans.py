@@ -1,4 +1,4 @@
-"""Finds the fields of vLLM's pages that the check for NaN can trust, and tracks a request's fault.
+"""Finds the fields of vLLM's pages that the check for NaN can trust.
 
 vLLM's groups share their memory, so a byte that the model has not written can hold anything. A
 format is therefore checked only if it is listed here.
@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING
 import torch
 from vllm.platforms import current_platform
 
-from kvtier._integration.jobs import SaveJob
-from kvtier._integration.nans import PACKED_LATENT_BYTES, Field, Findings, PageCheck, log_fault
+from kvtier._integration.nans import PACKED_LATENT_BYTES, Field, PageCheck
 from kvtier.vllm import identity, release, shards
 from kvtier.vllm.layout import Group
 
@@ -79,32 +78,3 @@ def _attention_field(spec: AttentionSpec, size: int, backend: str, cache_dtype: 
         return None
     is_dense = size == spec.block_size * spec.num_kv_heads * (spec.head_size + spec.head_size_v) * dtype.itemsize
     return Field.attention(dtype, size) if is_dense else None
-
-
-class RequestFault:
-    """Remembers the blocks that a request has stored, because a retry can find a fault in an earlier one.
-
-    Attributes:
-        block: The index of the request's first faulty block, if it has one.
-    """
-
-    def __init__(self) -> None:
-        self.block: int | None = None
-        self._saves: list[tuple[int, list[bytes], Findings]] = []  # first block, hashes, and all ranks' findings
-
-    def on_saved(self, request_id: str, job: SaveJob, findings: Findings) -> tuple[int, list[bytes]]:
-        """Add a finished job. Returns how many further blocks the fault has cost, and those to drop."""
-        self._saves.append((job.first, job.hashes, findings))
-        if findings.faulty and (self.block is None or job.first + findings.first_fault < self.block):
-            self.block = job.first + findings.first_fault
-            log_fault(request_id, self.block)
-        if self.block is None:
-            return 0, []
-
-        count, discards = 0, []
-        for i, (first, hashes, found) in enumerate(self._saves):
-            row = max(self.block - first, 0)
-            count += found.count_from(row)
-            discards += found.discards_from(row, hashes)
-            self._saves[i] = first, hashes, Findings(new=found.new & ((1 << row) - 1), written=found.written)
-        return count, discards
