@@ -29,7 +29,7 @@ include .ci/make/release.mk
 build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is one, and bin/kvtier-bench
 	$(GO) build -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvtier ./cmd/kvtier-bench
 
-demo: build ## Replay generated agent traffic through a local node and kill the node halfway
+demo: build ## Show tiers, sharing, migration and failover on three local nodes
 	bin/kvtier demo
 
 test: test-go test-python ## Run the unit tests of every Go and Python package

@@ -19,8 +19,8 @@ import (
 var rewrite = flag.Bool("rewrite", false, "regenerate testdata/keys")
 
 // sampleReports returns one report of each type, with optional fields set.
-func sampleReports() map[string]report.Report {
-	return map[string]report.Report{
+func sampleReports() map[string]any {
+	return map[string]any{
 		"policy": &bench.PolicyReport{},
 		"replay": &replay.Report{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
 		"demo":   &demo.NodeReport{Report: replay.Report{FirstErrors: []string{"x"}}},
@@ -28,6 +28,7 @@ func sampleReports() map[string]report.Report {
 			Report:  replay.Report{FirstErrors: []string{"x"}},
 			Outages: []replay.Outage{{}},
 			Session: &demo.SessionReport{},
+			Steps:   []demo.Step{{}},
 		},
 		"local":    &bench.LocalReport{},
 		"nvme":     &bench.NVMeReport{},
@@ -199,8 +200,11 @@ func TestMigrateReportErr(t *testing.T) {
 
 func TestEveryReportHasATable(t *testing.T) {
 	for name, r := range sampleReports() {
+		if name == "demo-nodes" {
+			continue // it prints sentences
+		}
 		var b strings.Builder
-		if err := report.WriteTable(&b, r); err != nil || len(b.String()) < 50 {
+		if err := report.WriteTable(&b, r.(report.Report)); err != nil || len(b.String()) < 50 {
 			t.Errorf("%s: got table %q and error %v, want at least 50 bytes", name, b.String(), err)
 		}
 	}

@@ -2,21 +2,20 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
+	"os"
+	"os/signal"
 	"strconv"
+	"syscall"
 
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/demo"
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/harness/replay"
-	"github.com/kvtier/kvtier/internal/harness/report"
 )
-
-// liveDemoNodes is the default of --nodes with --ui.
-const liveDemoNodes = 3
 
 func newDemo(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var tempDir, trace string
@@ -24,12 +23,19 @@ func newDemo(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var ui bool
 	cmd := &cobra.Command{
 		Use:   "demo",
-		Short: "Replay coding-agent traffic through a node that is killed and restarted",
-		Long: `Start a node in a temporary directory, replay a generated coding-agent workload through it,
-and report the prefill tokens saved. Each request fetches its cached prefix, verifies every
-byte in place and stores the rest. RAM is kept small, so many hits come from NVMe. Midway,
-the node is killed with SIGKILL and restarted, and its contents are verified. The exit code
-is 1 if a page is corrupt or a request fails.
+		Short: "Show tiers, sharing, migration and failover on three local nodes",
+		Long: `Start three nodes in a temporary directory, and show in about a minute what they do: hits from
+each tier and from a peer, a prefetch, attention that reads pages in place, a live migration, a
+rebalance and a drain. The demo runs the commands that it prints. It then replays generated
+coding-agent traffic through new nodes, first standalone and then as a cluster in which it kills
+the Raft leader and a follower. The exit code is 1 if a step did not happen or a page was wrong.
+With -o json, it prints the full figures.
+
+The engines are simulated. HBM is emulated in host memory and attention runs on the CPU, even
+on a machine with a GPU. The demo needs 2 GiB of memory and 2 GiB of disk space.
+
+--nodes sets the size of the replay. With --nodes 1, only the replay runs, and prints a table.
+Midway, the node is killed and restarted, and its contents are verified.
 
 With --trace, the demo replays as many requests of a file as fit in its 1 GiB disk tier. A
 prompt that exceeds its RAM, about 1,000 blocks, hits only in part.
@@ -40,12 +46,12 @@ kills the Raft leader and another node, migrates a live session, and drains a no
 With --ui, the demo keeps a three-node cluster under load from several tenants and models,
 and prints the URL of its web console. It runs until it is interrupted, uses up to 2 GiB
 of disk space, and then removes its files.`,
-		Example: "  kvtier demo\n  kvtier demo --nodes 3\n  kvtier demo --trace prod.jsonl\n  kvtier demo --ui",
+		Example: "  kvtier demo\n  kvtier demo --nodes 1\n  kvtier demo --trace prod.jsonl\n  kvtier demo --ui",
 		Args:    cli.NoArgs,
 	}
 
 	cmd.Flags().StringVar(&tempDir, "temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
-	cmd.Flags().IntVar(&nodes, "nodes", 1, fmt.Sprintf("`number` of nodes, up to %d", demo.MaxNodes))
+	cmd.Flags().IntVar(&nodes, "nodes", 3, fmt.Sprintf("`number` of nodes, up to %d", demo.MaxNodes))
 	cmd.Flags().StringVar(&trace, "trace", replay.AgentWorkload, replay.TraceUsage)
 	cmd.Flags().BoolVar(&ui, "ui", false, "keep a cluster under load and print the URL of its web console")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -56,11 +62,6 @@ of disk space, and then removes its files.`,
 			if cmd.Flags().Changed("trace") {
 				return cli.Usagef("--trace cannot be used with --ui")
 			}
-
-			// The default of one node is too small for the live demo, which needs a cluster.
-			if !cmd.Flags().Changed("nodes") {
-				nodes = liveDemoNodes
-			}
 			return runLiveDemo(cmd.Context(), nodes, tempDir, out, stderr)
 		}
 
@@ -69,38 +70,73 @@ of disk space, and then removes its files.`,
 			return &cli.UsageError{Err: err}
 		}
 
-		bar := cli.NewProgressBar(stderr, "requests")
-		rep, err := runDemo(cmd.Context(), input, nodes, tempDir, bar.Update)
-		bar.Close()
-		if err != nil {
-			return err
+		// If the reader goes away, as in "kvtier demo | head", the next write must fail instead of
+		// killing the process, which would leave the nodes' files behind.
+		brokenPipe := make(chan os.Signal, 1)
+		signal.Notify(brokenPipe, syscall.SIGPIPE)
+		defer signal.Stop(brokenPipe)
+
+		err = runDemo(cmd.Context(), demo.Config{Input: input, Nodes: nodes, TempDir: tempDir}, out, stderr)
+		if err != nil && cmd.Context().Err() != nil {
+			// Each node and client would report the cancellation on a line of its own.
+			return errors.New("the demo was interrupted")
 		}
-		return out.Report(rep)
+		return err
 	}
 	return cmd
 }
 
 // runDemo runs the single-node or the cluster demo, depending on the number of nodes.
-func runDemo(
-	ctx context.Context,
-	input demo.Input,
-	nodes int,
-	tempDir string,
-	onProgress report.Progress,
-) (report.Report, error) {
-	if nodes < demo.MinNodes {
-		rep, err := demo.Run(ctx, input, harness.NodeConfig{}, tempDir, onProgress)
-		if err != nil {
-			return nil, err
-		}
-		return rep, nil
+func runDemo(ctx context.Context, cfg demo.Config, out *cli.Output, stderr io.Writer) error {
+	run := runClusterDemo
+	if cfg.Nodes < demo.MinNodes {
+		run = runNodeDemo
+	}
+	if out.IsJSON() {
+		return run(ctx, cfg, out, stderr)
 	}
 
-	rep, err := demo.RunCluster(ctx, demo.Config{Input: input, Nodes: nodes, TempDir: tempDir, Progress: onProgress})
-	if err != nil {
-		return nil, err
+	fmt.Fprint(out.W, demo.Emulation+"\n")
+	if err := run(ctx, cfg, out, stderr); err != nil {
+		return err
 	}
-	return rep, nil
+	_, err := fmt.Fprintf(out.W, "\n"+demo.TryNext, os.Args[0])
+	return err
+}
+
+// runNodeDemo implements --nodes 1.
+func runNodeDemo(ctx context.Context, cfg demo.Config, out *cli.Output, stderr io.Writer) error {
+	bar := cli.NewProgressBar(stderr, "requests")
+	rep, err := demo.Run(ctx, cfg.Input, cfg.Node, cfg.TempDir, bar.Update)
+	bar.Close()
+	if err != nil {
+		return err
+	}
+	return out.Report(rep)
+}
+
+// runClusterDemo prints each step when it ends, or else the whole report as JSON.
+func runClusterDemo(ctx context.Context, cfg demo.Config, out *cli.Output, stderr io.Writer) error {
+	bar := cli.NewProgressBar(stderr, "Replay   ")
+	defer bar.Close()
+
+	cfg.Progress = bar.Update
+	if !out.IsJSON() {
+		cfg.OnStep = func(step demo.Step) error {
+			bar.Close() // a redraw of the bar would overwrite the step's last line
+			_, err := fmt.Fprintln(out.W, step)
+			return err
+		}
+	}
+
+	rep, err := demo.RunCluster(ctx, cfg)
+	if err != nil {
+		return err
+	}
+	if out.IsJSON() {
+		err = out.JSON(rep)
+	}
+	return errors.Join(err, rep.Err())
 }
 
 // runLiveDemo implements --ui. It keeps a cluster under load until ctx ends.
@@ -124,7 +160,7 @@ func printLiveCluster(out *cli.Output, live *demo.LiveCluster) error {
 		return out.JSON(live)
 	}
 
-	fmt.Fprintf(out.W, "Open the console at %s\n\n", live.URL)
+	fmt.Fprintf(out.W, "%s\nOpen the console at %s\n\n", demo.Emulation, live.URL)
 	var rows [][]string
 	for _, n := range live.Nodes {
 		rows = append(rows, []string{n.Name, n.Console, strconv.Itoa(n.PID), n.Socket})

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/harness"
@@ -20,31 +19,79 @@ const (
 	MaxNodes = 5
 )
 
-// Config configures "demo --nodes".
+// Config configures the cluster demo.
 type Config struct {
 	Input
-	Nodes    int // MinNodes to MaxNodes
+	Nodes    int // in the replay, from MinNodes to MaxNodes; the scenario always has three
 	Node     harness.NodeConfig
 	TempDir  string
-	Requests int // number of requests to replay; 0 for all
-	Progress report.Progress
+	Requests int             // number of requests to replay; 0 for all
+	Progress report.Progress // of the replay
+	// OnStep, if set, receives each step as soon as it has ended. An error ends the demo.
+	OnStep func(Step) error
 }
 
-// RunCluster replays the input through standalone nodes as a baseline, and then through a
-// cluster whose leader and one follower are killed. It ends with a session migration and a drain.
-func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
+// RunCluster runs the scenario and then the replay. It returns an error only if the demo could not
+// finish; the report's Err method covers the steps that had a wrong result.
+func RunCluster(ctx context.Context, cfg Config) (_ *ClusterReport, err error) {
+	start := time.Now()
+	r := &ClusterReport{Nodes: cfg.Nodes, HBMEmulated: true}
+	addStep := func(step Step) error {
+		r.Steps = append(r.Steps, step)
+		if cfg.OnStep == nil {
+			return nil
+		}
+		return cfg.OnStep(step)
+	}
+
+	// The scenario chooses its own sizes, and takes only the program and its environment from cfg.
+	node := harness.NodeConfig{Program: cfg.Node.Program, Env: cfg.Node.Env}
+	if r.Session, err = runSessionScenario(ctx, node, cfg.TempDir, addStep); err != nil {
+		return nil, err
+	}
+
+	standalone, clustered, err := replayTwice(ctx, cfg)
+	if err != nil {
+		return nil, fmt.Errorf("replay: %w", err)
+	}
+
+	elapsed := time.Since(start)
+	baseline := standalone.Report(elapsed)
+	r.Report = *clustered.Report(elapsed)
+	r.RemoteHitBlocks = r.HitsByTier.Remote
+	r.HitRateWithoutDirectory = baseline.HitRate
+	r.TokenHitRateWithoutDirectory = baseline.TokenHitRate
+	r.ServedDuringOutage = clustered.ServedDuringOutage.Load()
+	r.Outages = clustered.Outages
+	for _, o := range r.Outages {
+		r.RecoveryMS = max(r.RecoveryMS, o.FailoverMS, o.RejoinMS)
+	}
+
+	for _, step := range []Step{r.replayStep(cfg.Input), r.crashStep(), r.verifyStep(baseline)} {
+		if err := addStep(step); err != nil {
+			return nil, err
+		}
+	}
+	return r, nil
+}
+
+// replayTwice replays the input through standalone nodes as a baseline, and then through a cluster
+// whose leader and one follower are killed.
+func replayTwice(ctx context.Context, cfg Config) (standalone, clustered *replay.ClusterRun, err error) {
 	n := len(cfg.Trace.Requests)
 	if cfg.Requests > 0 {
 		n = min(n, cfg.Requests)
 	}
 	if cfg.Node.RAM == 0 {
-		cfg.Node.RAM, cfg.Node.NVMe = demoRAM, int64(demoNVMe/cfg.Nodes+demoClusterNVMe)
+		cfg.Node.HBM = demoHBM
+		cfg.Node.RAM = demoRAM
+		cfg.Node.NVMe = int64(demoNVMe/cfg.Nodes + demoClusterNVMe)
 	}
 
 	cfg.Node.Args = append([]string{"--http-listen", "off"}, cfg.Node.Args...)
 
-	// One progress bar covers both replays and the session scenario.
-	step := report.Stepper(cfg.Progress, int64(2*n+ScenarioSteps))
+	// One progress bar covers both replays.
+	step := report.Stepper(cfg.Progress, int64(2*n))
 	run := replay.ClusterConfig{
 		Trace:        cfg.Trace,
 		Requests:     n,
@@ -59,133 +106,40 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 		Step:         step,
 	}
 
-	start := time.Now()
-	standalone, err := replay.RunCluster(ctx, &run)
+	standalone, err = replay.RunCluster(ctx, &run)
 	if err != nil {
-		return nil, fmt.Errorf("standalone baseline: %w", err)
+		return nil, nil, fmt.Errorf("standalone baseline: %w", err)
 	}
 
 	// Replay the same requests with the same seed, so that the two hit rates are comparable.
 	run.Standalone = false
 	run.Kills = true
-	clustered, err := replay.RunCluster(ctx, &run)
-	if err != nil {
-		return nil, err
-	}
-
-	// The session scenario starts its own nodes, and takes only the program and its environment
-	// from cfg.
-	session, err := runSessionScenario(ctx, harness.NodeConfig{Program: cfg.Node.Program, Env: cfg.Node.Env},
-		cfg.TempDir, step)
-	if err != nil {
-		return nil, fmt.Errorf("session migration: %w", err)
-	}
-
-	r := newClusterReport(standalone, clustered, time.Since(start))
-	r.Session = session
-	return r, nil
+	clustered, err = replay.RunCluster(ctx, &run)
+	return standalone, clustered, err
 }
 
-// ClusterReport is the result of "demo --nodes".
+// ClusterReport is the result of the cluster demo.
 type ClusterReport struct {
 	replay.Report
-	Nodes                   int             `json:"nodes"`
-	RemoteHitBlocks         int64           `json:"remote_hit_blocks"`     // hits served by a peer
-	HitRateWithoutDirectory float64         `json:"hit_without_directory"` // standalone baseline
-	ServedDuringOutage      int64           `json:"served_meanwhile"`      // requests served during outages
-	RecoveryMS              float64         `json:"recovery_ms"`           // slowest recovery
-	Outages                 []replay.Outage `json:"outages"`
-	Session                 *SessionReport  `json:"session"`
-
-	standalone *replay.Report
+	Nodes                        int             `json:"nodes"`
+	RemoteHitBlocks              int64           `json:"remote_hit_blocks"`     // hits served by a peer
+	HitRateWithoutDirectory      float64         `json:"hit_without_directory"` // standalone baseline
+	TokenHitRateWithoutDirectory float64         `json:"token_hit_without_directory"`
+	ServedDuringOutage           int64           `json:"served_meanwhile"` // requests
+	RecoveryMS                   float64         `json:"recovery_ms"`      // slowest recovery
+	Outages                      []replay.Outage `json:"outages"`
+	Session                      *SessionReport  `json:"session"`
+	HBMEmulated                  bool            `json:"hbm_emulated"` // always, even beside a GPU
+	Steps                        []Step          `json:"steps"`
 }
 
-func newClusterReport(standalone, clustered *replay.ClusterRun, elapsed time.Duration) *ClusterReport {
-	r := &ClusterReport{
-		Report:             *clustered.Report(elapsed),
-		Nodes:              clustered.Config.Nodes,
-		ServedDuringOutage: clustered.ServedDuringOutage.Load(),
-		Outages:            clustered.Outages,
-		standalone:         standalone.Report(elapsed),
-	}
-
-	r.RemoteHitBlocks = r.HitsByTier.Remote
-	r.HitRateWithoutDirectory = r.standalone.HitRate
-	for _, o := range r.Outages {
-		r.RecoveryMS = max(r.RecoveryMS, o.FailoverMS, o.RejoinMS)
-	}
-	return r
-}
-
-// Rows implements Report.
-func (r *ClusterReport) Rows() []report.Row {
-	replayRows := r.Report.Rows()
-	rows := append(r.HeadlineRows(),
-		report.NewRow("nodes", fmt.Sprint(r.Nodes), "local cluster with random request routing"),
-		report.NewRow(
-			"requests",
-			fmt.Sprint(r.Requests),
-			fmt.Sprintf("%d served, %d while their node was down, %d failed",
-				r.ServedRequests, r.UnavailableRequests, r.FailedRequests),
-		),
-		report.NewRow(
-			"hit rate, blocks",
-			report.FormatFraction(r.HitRate),
-			fmt.Sprintf(
-				"upper bound %s (%d of %d blocks)",
-				report.FormatFraction(r.MaxHitRate),
-				r.HitBlocks,
-				r.Blocks,
-			),
-		),
-		report.NewRow("  without directory", report.FormatFraction(r.HitRateWithoutDirectory),
-			"baseline: standalone nodes, no kills"),
-		report.NewRow("  from local RAM", fmt.Sprint(r.HitsByTier.RAM),
-			report.FormatPercent(r.HitsByTier.RAM, r.HitBlocks)),
-		report.NewRow("  from local NVMe", fmt.Sprint(r.HitsByTier.NVMe),
-			report.FormatPercent(r.HitsByTier.NVMe, r.HitBlocks)),
-		report.NewRow("  from other nodes", fmt.Sprint(r.RemoteHitBlocks),
-			report.FormatPercent(r.RemoteHitBlocks, r.HitBlocks)),
-	)
-
-	// Reuse the single-node rows, replacing the kill count with one row per outage.
-	from := slices.IndexFunc(replayRows, func(row report.Row) bool { return row.Name == "stored" })
-	to := slices.IndexFunc(replayRows, func(row report.Row) bool { return row.Name == "kills (SIGKILL)" })
-	if to < 0 {
-		to = len(replayRows) - 1
-	}
-
-	rows = append(rows, replayRows[from:to]...)
-	for _, o := range r.Outages {
-		name := "node killed (SIGKILL)"
-		if o.Leader {
-			name = "leader killed (SIGKILL)"
-		}
-
-		rows = append(
-			rows,
-			report.NewRow(name, o.Node, fmt.Sprintf(
-				"directory writable after %s; restarted in %s, serving peers after %s",
-				report.FormatMicros(1e3*o.FailoverMS),
-				report.FormatMicros(1e3*o.ReadyMS),
-				report.FormatMicros(1e3*o.RejoinMS),
-			)),
-		)
-	}
-
-	rows = append(rows, report.NewRow("served during outages", fmt.Sprint(r.ServedDuringOutage), "requests"))
-	for _, row := range replayRows[to:] {
-		if row.Name != "kills (SIGKILL)" {
-			rows = append(rows, row)
-		}
-	}
-	return append(rows, r.Session.Rows()...)
-}
-
-// Err implements Report.
+// Err returns an error for each step that failed.
 func (r *ClusterReport) Err() error {
-	if err := r.standalone.Err(); err != nil {
-		return errors.Join(r.Report.Err(), fmt.Errorf("standalone baseline: %w", err))
+	var errs []error
+	for _, step := range r.Steps {
+		if step.Failure != "" {
+			errs = append(errs, fmt.Errorf("step %s failed: %s", step.Name, step.Failure))
+		}
 	}
-	return errors.Join(r.Report.Err(), r.Session.Err())
+	return errors.Join(errs...)
 }

@@ -28,6 +28,8 @@ const (
 type Input struct {
 	Trace       *replay.Trace
 	BlockTokens int
+	Workload    string // name of the generated workload; empty for a file
+	Omitted     int    // requests at the end of the file that did not fit
 }
 
 // OpenInput returns the start of a trace, named as for replay.OpenTrace. It ends before the demo's
@@ -44,9 +46,13 @@ func OpenInput(name string) (Input, error) {
 		return Input{}, fmt.Errorf("trace %s: the first prompt exceeds the demo's %d blocks; use kvtier-bench replay",
 			name, demoMaxBlocks)
 	}
+
+	in := Input{Trace: trace}
 	if name == replay.AgentWorkload || name == replay.ChatWorkload {
+		in.Workload = name
 		n = min(n, generatedRequests)
 	} else if n < total {
+		in.Omitted = total - n
 		trace.Name += fmt.Sprintf(", as far as it fits the demo's disk (%d of %d requests)", n, total)
 	}
 	trace.Requests = trace.Requests[:n]
@@ -58,7 +64,8 @@ func OpenInput(name string) (Input, error) {
 			name,
 		)
 	}
-	return Input{Trace: trace, BlockTokens: int(cmp.Or(blockTokens, sim.InferBlockTokens(trace.Requests)))}, nil
+	in.BlockTokens = int(cmp.Or(blockTokens, sim.InferBlockTokens(trace.Requests)))
+	return in, nil
 }
 
 // requestsThatFit returns the number of leading requests that use at most demoMaxBlocks blocks.

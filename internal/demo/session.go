@@ -9,30 +9,31 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/report"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/workload"
-	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// Parameters of the session scenario.
+// Parameters of the scenario. The tiers have room for all of its blocks, so no miss is an eviction.
 const (
-	ScenarioBytes = 256 << 20 // initial session size
-	scenarioRAM   = 448 << 20
-	scenarioHBM   = 320 << 20
+	scenarioNodes = 3
+	scenarioRAM   = 320 << 20
+	scenarioHBM   = 128 << 20
 	scenarioNVMe  = 512 << 20
-	ScenarioSteps = 5 // number of progress steps
 
-	scenarioUniqueBytes  = 96 << 20 // non-session blocks held only by the first node
-	scenarioFetchBlocks  = 64       // blocks per background fetch
-	scenarioDrainTimeout = time.Minute
+	sessionName  = "chat-1" // the session that migrates
+	sessionBytes = 64 << 20 // its initial size
+
+	// stepTimeout bounds every wait of a step, which takes seconds on an idle machine.
+	stepTimeout = 2 * time.Minute
 )
 
 // SessionReport is the result of runSessionScenario.
 type SessionReport struct {
+	PromptHits      replay.TierHits `json:"prompt_hits"`      // of one fetch from each tier
+	PrefetchedPages int64           `json:"prefetched_pages"` // found in RAM after the prefetch
+
 	Bytes            uint64  `json:"bytes"`        // session size after migration
 	BytesCopied      uint64  `json:"bytes_copied"` // sent to the target
 	Seconds          float64 `json:"seconds"`      // migration time
@@ -42,8 +43,12 @@ type SessionReport struct {
 	RecomputedBlocks int64   `json:"recomputed"`   // session blocks missing on the target
 	WrongPages       int64   `json:"wrong_pages"`  // includes wrong decodes
 
+	SessionsBeforeRebalance SessionCounts `json:"sessions_before_rebalance"`
+	SessionsAfterRebalance  SessionCounts `json:"sessions_after_rebalance"`
+	SessionsAfterDrain      SessionCounts `json:"sessions_after_drain"`
+
 	DrainSeconds  float64 `json:"drain_seconds"`
-	DrainedBytes  uint64  `json:"drained_bytes"` // uniqueBlocks data copied to other nodes
+	DrainedBytes  uint64  `json:"drained_bytes"` // copied to other nodes
 	Fetches       int64   `json:"fetches"`       // fetches during the drain
 	FailedFetches int64   `json:"failed_fetches"`
 	AbsentBlocks  int64   `json:"absent_blocks"` // missing after the drained node stopped
@@ -54,24 +59,29 @@ type sessionScenario struct {
 	workload.SessionCluster
 	result   SessionReport
 	decoders [2]*workload.Decoder
+
+	chains   uint64                    // number of chains so far; see newChainID
+	prompt   []paging.BlockHash        // set by visitTiers
+	sessions []*workload.SessionWriter // the first is the one that migrates
+	moves    int                       // migrations that the commands have reported
 }
 
-// runSessionScenario starts a cluster, decodes a session on one node, migrates it during appends
-// and resumes it on the target. It then drains the source under load. It calls step ScenarioSteps
-// times.
+// runSessionScenario starts three nodes, runs the scripted steps on them, and passes each to onStep.
+// A step with a wrong result is marked as failed, and the scenario goes on. An error ends it.
 func runSessionScenario(
 	ctx context.Context,
 	node harness.NodeConfig,
 	tempDir string,
-	step func(),
+	onStep func(Step) error,
 ) (_ *SessionReport, err error) {
-	work, err := harness.NewWorkspace(tempDir, 3*scenarioNVMe)
+	work, err := harness.NewWorkspace(tempDir, scenarioNodes*scenarioNVMe)
 	if err != nil {
 		return nil, err
 	}
 
 	s := new(sessionScenario)
-	s.Tier, s.Content = client.TierHBM, workload.Content{Seed: 1, KV: true}
+	s.EqualNodes = true
+	s.Content = workload.Content{Seed: 1, KV: true}
 	defer func() { err = errors.Join(err, s.close(ctx), work.Close()) }()
 
 	node.RAM = scenarioRAM
@@ -87,42 +97,80 @@ func runSessionScenario(
 		}
 	}
 
-	step()
+	for _, step := range []struct {
+		run      func(context.Context) error
+		describe func() Step
+	}{
+		{s.visitTiers, s.result.tiersStep},
+		{s.prefetch, s.result.prefetchStep},
+		{s.fetchFromPeer, s.result.peerStep},
+		{s.attend, s.result.attentionStep},
+		{s.migrate, s.result.migrationStep},
+		{s.rebalance, s.result.rebalanceStep},
+		{s.drain, s.result.drainStep},
+	} {
+		stepCtx, cancel := context.WithTimeout(ctx, stepTimeout)
+		err := step.run(stepCtx)
+		cancel()
 
-	// Create the session on the first node, and decode it there before it migrates.
-	writer := &workload.SessionWriter{Cluster: &s.SessionCluster, Name: "agent", FirstBlockID: 1 << 40}
-	defer writer.Close()
-
-	if err := writer.CreateSession(ctx, int(ScenarioBytes/s.PageBytes)); err != nil {
-		return nil, err
-	}
-	if err := s.decode(ctx, writer); err != nil {
-		return nil, err
-	}
-
-	step()
-	if err := s.migrateDuringAppends(ctx, writer); err != nil {
-		return nil, err
-	}
-
-	step()
-	if err := s.resumeOnTarget(ctx, writer); err != nil {
-		return nil, err
-	}
-
-	step()
-
-	// The session has left the first node, which can now be drained.
-	if err := s.drain(ctx); err != nil {
-		return nil, fmt.Errorf("drain: %w", err)
+		result := step.describe()
+		if err != nil {
+			return nil, fmt.Errorf("step %s failed: %w", result.Name, err)
+		}
+		if err := onStep(result); err != nil {
+			return nil, err
+		}
 	}
 
-	step()
 	s.result.WrongPages += s.WrongPages
 	return &s.result, nil
 }
 
+// newChainID returns the trace ID of a new chain's first block. The IDs of two chains are so far
+// apart that they share no block.
+func (s *sessionScenario) newChainID() uint64 {
+	s.chains++
+	return s.chains << 40
+}
+
+// newBlocks returns the hashes of a new chain of n blocks.
+func (s *sessionScenario) newBlocks(n int) []paging.BlockHash {
+	first := s.newChainID()
+	hashes := make([]paging.BlockHash, n)
+	for i := range hashes {
+		hashes[i] = workload.TraceBlock(first + uint64(i))
+	}
+	return hashes
+}
+
+// createSession stores a session on the first node, and adds it to s.sessions.
+func (s *sessionScenario) createSession(ctx context.Context, name string, bytes int64) error {
+	writer := &workload.SessionWriter{Cluster: &s.SessionCluster, Name: name, FirstBlockID: s.newChainID()}
+	s.sessions = append(s.sessions, writer)
+	return writer.CreateSession(ctx, int(bytes/s.PageBytes))
+}
+
+// attend creates the session that will migrate, and runs attention over it on the first node.
+func (s *sessionScenario) attend(ctx context.Context) error {
+	if err := s.createSession(ctx, sessionName, sessionBytes); err != nil {
+		return err
+	}
+	return s.decode(ctx, s.sessions[0])
+}
+
+// migrate moves that session to the second node while it grows, and continues it there.
+func (s *sessionScenario) migrate(ctx context.Context) error {
+	if err := s.migrateDuringAppends(ctx, s.sessions[0]); err != nil {
+		return err
+	}
+	return s.resumeOnTarget(ctx, s.sessions[0])
+}
+
 func (s *sessionScenario) close(ctx context.Context) error {
+	for _, writer := range s.sessions {
+		writer.Close()
+	}
+
 	var errs []error
 	for _, d := range s.decoders {
 		if d != nil {
@@ -186,23 +234,23 @@ func (s *sessionScenario) decode(ctx context.Context, writer *workload.SessionWr
 // migrateDuringAppends migrates the session to the second node while the writer keeps appending,
 // and records the longest gap between appends.
 func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *workload.SessionWriter) error {
-	ctx, cancel := context.WithTimeout(ctx, workload.MigrateTimeout)
-	defer cancel()
-
 	// Migrate in the background. The writer follows the session to its new owner.
 	var migrated atomic.Bool
 	done := make(chan error, 1)
-	var progress *kvtierv1.MigrationProgress
+	var output struct {
+		Migration struct {
+			SentBytes uint64 `json:"sentBytes,string"`
+		} `json:"migration"`
+	}
 	start := time.Now()
 	go func() {
-		var err error
-		progress, err = s.Migrate(ctx, writer.Name, 1)
+		err := s.runCommand(ctx, migrateCommand, &output)
 		s.result.Seconds = time.Since(start).Seconds()
 		migrated.Store(true)
 		done <- err
 	}()
 
-	// Receiving from done also makes the goroutine's writes to progress and s.result visible.
+	// Receiving from done also makes the goroutine's writes to output and s.result visible.
 	longest, err := writer.AppendUntil(ctx, &migrated)
 	if err = errors.Join(err, <-done); err != nil {
 		return err
@@ -211,8 +259,9 @@ func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *work
 		return fmt.Errorf("the engine did not observe the migration: %w", paging.ErrUnavailable)
 	}
 
+	s.moves++
 	s.result.PauseMS = float64(longest) / float64(time.Millisecond)
-	s.result.BytesCopied = progress.SentBytes
+	s.result.BytesCopied = output.Migration.SentBytes
 	return nil
 }
 
@@ -220,7 +269,9 @@ func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *work
 // there.
 func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *workload.SessionWriter) error {
 	s.result.Bytes = uint64(len(writer.Hashes)) * uint64(s.PageBytes)
-	if err := s.checkOnDevice(ctx, writer.Hashes[:len(writer.Hashes)/2]); err != nil {
+
+	// What the engine appended during a slow migration may not fit in HBM.
+	if err := s.checkOnDevice(ctx, writer.Hashes[:sessionBytes/s.PageBytes]); err != nil {
 		return err
 	}
 
@@ -290,117 +341,6 @@ func (s *sessionScenario) checkOnDevice(ctx context.Context, hashes []paging.Blo
 	return errors.Join(err, lease.Release(ctx))
 }
 
-// drain drains the first node while the second fetches some of its blocks. It then stops the node
-// and verifies that all of its blocks survive.
-func (s *sessionScenario) drain(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, scenarioDrainTimeout)
-	defer cancel()
-
-	// Store blocks that only the first node holds. The load fetches a quarter of them, so the drain
-	// must copy the rest.
-	var uniqueBlocks []paging.BlockHash
-	for i := range scenarioUniqueBytes / s.PageBytes {
-		uniqueBlocks = append(uniqueBlocks, workload.TraceBlock(2<<40+uint64(i)))
-	}
-
-	if err := s.WriteBlocks(ctx, 0, 0, uniqueBlocks); err != nil {
-		return err
-	}
-	if err := s.awaitVisible(ctx, uniqueBlocks[:len(uniqueBlocks)/4]); err != nil {
-		return err
-	}
-
-	// Fetch from the second node for as long as the drain runs.
-	loadCtx, stop := context.WithCancel(ctx)
-	defer stop()
-
-	loadDone := make(chan error, 1)
-	go func() { loadDone <- s.fetchUntilCanceled(ctx, loadCtx, uniqueBlocks[:len(uniqueBlocks)/4]) }()
-	start := time.Now()
-	finalStatus, err := s.Admin.Drain(
-		ctx,
-		harness.NodeName(0),
-		admin.PlanOptions{Timeout: scenarioDrainTimeout},
-		false, // dryRun
-		func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {},
-	)
-	s.result.DrainSeconds = time.Since(start).Seconds()
-	stop()
-	if err = errors.Join(err, <-loadDone); err != nil {
-		return err
-	}
-
-	if finalStatus.GetRecord().GetState() != kvtierv1.PlanState_PLAN_STATE_DONE {
-		return fmt.Errorf("drain of node %s did not complete: %+v: %w",
-			harness.NodeName(0), finalStatus, paging.ErrUnavailable)
-	}
-
-	s.result.DrainedBytes = admin.CopiedBytes(finalStatus)
-	if err := errors.Join(s.Nodes[0].Close(), s.Daemons[0].Stop(ctx)); err != nil {
-		return err
-	}
-
-	// With the first node stopped, every block must come from a copy.
-	s.Nodes[0] = nil
-	for hashes := range slices.Chunk(uniqueBlocks, scenarioFetchBlocks) {
-		lease, err := s.Nodes[1].Fetch(ctx, client.FetchRequest{
-			Namespace: s.Namespace, Hashes: hashes, Mode: client.ModeSet, Timeout: workload.FetchTimeout,
-		})
-		if err != nil {
-			return err
-		}
-		s.result.AbsentBlocks += int64(len(hashes) - lease.UsableBlocks)
-		if err := s.verifyGranted(ctx, lease, hashes); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// awaitVisible waits until the second node can locate the blocks. Before that, fetches would miss
-// regardless of the drain.
-func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.BlockHash) error {
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-
-	for {
-		located, err := s.Nodes[1].Lookup(ctx, s.Namespace, hashes, paging.PartSet{})
-		if err != nil || located.UsableBlocks == len(hashes) {
-			return err
-		}
-
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return fmt.Errorf("wait for %d blocks of node %s to reach the directory: %w",
-				len(hashes), harness.NodeName(0), ctx.Err())
-		}
-	}
-}
-
-// fetchUntilCanceled fetches blocks on the second node until loadCtx ends. Any miss counts as a
-// failure.
-func (s *sessionScenario) fetchUntilCanceled(ctx, loadCtx context.Context, hashes []paging.BlockHash) error {
-	for first := 0; loadCtx.Err() == nil; first = (first + scenarioFetchBlocks) % len(hashes) {
-		batch := hashes[first:min(first+scenarioFetchBlocks, len(hashes))]
-		lease, err := s.Nodes[1].Fetch(ctx, client.FetchRequest{
-			Namespace: s.Namespace, Hashes: batch, Mode: client.ModeSet, Timeout: workload.FetchTimeout,
-		})
-		if err != nil {
-			return err
-		}
-
-		s.result.Fetches++
-		if lease.UsableBlocks < len(batch) {
-			s.result.FailedFetches++
-		}
-		if err := s.verifyGranted(ctx, lease, batch); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // verifyGranted verifies the pages that the lease granted and releases it.
 func (s *sessionScenario) verifyGranted(ctx context.Context, lease *client.Lease, hashes []paging.BlockHash) error {
 	for row := range lease.Rows {
@@ -416,45 +356,4 @@ func (s *sessionScenario) verifyGranted(ctx context.Context, lease *client.Lease
 		}
 	}
 	return lease.Release(ctx)
-}
-
-// Rows returns the table rows, or nil if s is nil.
-func (s *SessionReport) Rows() []report.Row {
-	if s == nil {
-		return nil
-	}
-
-	return []report.Row{
-		report.NewRow(
-			"session migrated",
-			units.FormatBytes(int64(s.BytesCopied)),
-			fmt.Sprintf("of %s copied to the target's HBM in %.2f s, during appends",
-				units.FormatBytes(int64(s.Bytes)), s.Seconds),
-		),
-		report.NewRow("  pause", fmt.Sprintf("%.1f ms", s.PauseMS), "longest gap between appends"),
-		report.NewRow("  decoded in place", fmt.Sprint(s.Decodes),
-			fmt.Sprintf("before and after migration; max relative error %.1g", s.RelErr)),
-		report.NewRow("  recomputed blocks", fmt.Sprint(s.RecomputedBlocks), "missing on the target; must be 0"),
-		report.NewRow("node drained", units.FormatBytes(int64(s.DrainedBytes)),
-			fmt.Sprintf("of unique data copied in %.2f s", s.DrainSeconds)),
-		report.NewRow("  failed fetches", fmt.Sprint(s.FailedFetches),
-			fmt.Sprintf("of %d during the drain; must be 0", s.Fetches)),
-		report.NewRow("  missing blocks", fmt.Sprint(s.AbsentBlocks), "after the node stopped; must be 0"),
-		report.NewRow("  wrong pages", fmt.Sprint(s.WrongPages), "must be 0"),
-	}
-}
-
-// Err returns an error if data was wrong, lost or unavailable.
-func (s *SessionReport) Err() error {
-	switch {
-	case s == nil:
-		return nil
-	case s.WrongPages != 0:
-		return fmt.Errorf("the migrated session has %d wrong pages", s.WrongPages)
-	case s.FailedFetches != 0 || s.AbsentBlocks != 0:
-		return fmt.Errorf("the drain caused %d failed fetches and lost %d blocks", s.FailedFetches, s.AbsentBlocks)
-	case s.RecomputedBlocks != 0:
-		return fmt.Errorf("%d session blocks were missing on the target", s.RecomputedBlocks)
-	}
-	return nil
 }

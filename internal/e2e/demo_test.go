@@ -3,15 +3,19 @@
 package e2e
 
 import (
-	"encoding/json"
+	"errors"
+	"fmt"
 	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/demo"
 	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/harness/replay"
-	"github.com/kvtier/kvtier/internal/harness/report"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // clusterTempDir returns a directory whose path is short enough for Unix sockets.
@@ -63,62 +67,99 @@ func TestDemoCluster(t *testing.T) {
 		t.Errorf("outages = %+v, want the leader and then a follower", r.Outages)
 	}
 
-	if last != total || total != 2*r.Requests+demo.ScenarioSteps {
+	if last != total || total != 2*r.Requests {
 		t.Errorf("progress ended at %d of %d", last, total)
 	}
 
 	s := r.Session
-	migrated := s != nil && s.BytesCopied >= demo.ScenarioBytes && s.Bytes >= s.BytesCopied && s.PauseMS > 0
+	migrated := s != nil && s.Bytes >= s.BytesCopied && s.PauseMS > 0
 	drained := s != nil && s.DrainedBytes != 0 && s.Fetches != 0
 	if !migrated || !drained || s.Decodes != 4 {
 		t.Errorf("session scenario = %+v, want a full migration, 4 decodes and a drain under load", s)
 	}
 
-	checkClusterReport(t, r)
+	checkNoFilesLeft(t, dir)
+}
+
+func checkNoFilesLeft(t *testing.T, dir string) {
+	t.Helper()
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
 		t.Errorf("leftover files: %v, error: %v", left, err)
 	}
 }
 
-// checkClusterReport checks the documented JSON keys and table rows.
-func checkClusterReport(t *testing.T, r *demo.ClusterReport) {
-	t.Helper()
-	text, err := json.Marshal(r)
+// The default demo fits on one screen, and prints what the README quotes, apart from the numbers.
+func TestDemoMatchesReadme(t *testing.T) {
+	cmd := exec.CommandContext(t.Context(), daemonBinary(t), "demo", "--temp-dir", clusterTempDir(t))
+	cmd.Args[0] = "bin/kvtier" // as under "make demo"
+
+	// The demo's commands must not drain the cluster that the user's environment names.
+	cmd.Env = append(os.Environ(), "KVTIER_ADDRESS=127.0.0.1:1", "KVTIER_CONTEXT=production")
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+
+	const rows, columns = 24, 80
+	if n := strings.Count(string(out), "\n"); n > rows {
+		t.Errorf("the demo prints %d lines, want at most %d", n, rows)
+	}
+	for line := range strings.SplitSeq(string(out), "\n") {
+		if len(line) > columns {
+			t.Errorf("line exceeds %d columns: %s", columns, line)
+		}
+	}
+
+	readme, err := os.ReadFile("../../README.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-
-	var keys map[string]any
-	if err := json.Unmarshal(text, &keys); err != nil {
-		t.Fatal(err)
+	_, excerpt, found := strings.Cut(string(readme), "$ make demo\n")
+	if !found {
+		t.Fatal("the README does not quote the demo")
 	}
+	excerpt, _, _ = strings.Cut(excerpt, "```")
 
-	for _, key := range []string{
-		"requests", "served_requests", "wrong_pages", "hit_by_tier",
-		"remote_hit_blocks", "hit_without_directory", "recovery_ms", "session",
-	} {
-		if _, ok := keys[key]; !ok {
-			t.Errorf("the report has no %s", key)
+	number := regexp.MustCompile(`\d+`)
+	rest := number.ReplaceAllString(string(out), "N")
+	for passage := range strings.SplitSeq(excerpt, "...\n") {
+		if _, rest, found = strings.Cut(rest, number.ReplaceAllString(passage, "N")); !found {
+			t.Fatalf("the README quotes\n%s\nbut the demo prints\n%s", passage, out)
 		}
 	}
+}
 
-	var table strings.Builder
-	if err := report.WriteTable(&table, r); err != nil {
-		t.Fatal(err)
-	}
+// A command that exits with 0 but does nothing fails its step.
+func TestDemoDetectsCommandWithoutEffect(t *testing.T) {
+	testutil.SkipIfShort(t)
+	for _, step := range []string{"Migrate", "Rebalance", "Drain"} {
+		t.Run(step, func(t *testing.T) {
+			program := filepath.Join(t.TempDir(), "kvtier")
+			script := fmt.Sprintf("#!/bin/sh\n[ $1 = %s ] && exec echo {}\nexec %q \"$@\"\n",
+				strings.ToLower(step), daemonBinary(t))
+			if err := os.WriteFile(program, []byte(script), 0o700); err != nil {
+				t.Fatal(err)
+			}
 
-	for _, row := range []string{
-		"prefill tokens saved", "generated agent workload",
-		"without directory", "from other nodes", "leader killed", "node killed", "wrong pages",
-		"lost durable blocks", "session migrated", "pause", "node drained", "failed fetches",
-	} {
-		if !strings.Contains(table.String(), row) {
-			t.Errorf("the table has no row %q:\n%s", row, &table)
-		}
-	}
-
-	r.FailedRequests++
-	if err := r.Err(); err == nil || !strings.Contains(err.Error(), "failed") {
-		t.Errorf("Err() = %v, want a failed-request error", err)
+			dir := clusterTempDir(t)
+			_, err := demo.RunCluster(t.Context(), demo.Config{
+				Node:    harness.NodeConfig{Program: program},
+				TempDir: dir,
+				OnStep: func(s demo.Step) error {
+					switch {
+					case s.Failure != "":
+						return fmt.Errorf("step %s failed: %s", s.Name, s.Failure)
+					case s.Name == step:
+						return errors.New("the step passed")
+					}
+					return nil
+				},
+			})
+			if err == nil || !strings.HasPrefix(err.Error(), "step "+step+" failed") {
+				t.Errorf("RunCluster() = %v, want a failure of step %s", err, step)
+			}
+			t.Log(err)
+			checkNoFilesLeft(t, dir)
+		})
 	}
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 )
 
-// startDemo starts "kvtier demo", waits for its node to listen, and returns the node's socket path.
+// startDemo starts "kvtier demo", waits for its last node to listen, and returns that node's socket path.
 func startDemo(t *testing.T, dir string) (*exec.Cmd, string) {
 	t.Helper()
 	cmd := exec.Command(daemonBinary(t), "demo", "--temp-dir", dir)
@@ -27,7 +27,7 @@ func startDemo(t *testing.T, dir string) (*exec.Cmd, string) {
 
 	socket := ""
 	testutil.EventuallyWithin(t, time.Minute, "the demo's node is listening", func() bool {
-		found, err := filepath.Glob(filepath.Join(dir, "*", "kvtier.sock"))
+		found, err := filepath.Glob(filepath.Join(dir, "*", "n3", "kvtier.sock"))
 		if err != nil || len(found) == 0 {
 			return false
 		}
@@ -48,7 +48,7 @@ func isListening(socket string) bool {
 
 func TestDemoInterrupted(t *testing.T) {
 	t.Parallel()
-	dir := t.TempDir()
+	dir := clusterTempDir(t)
 	cmd, socket := startDemo(t, dir)
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
 		t.Fatal(err)
@@ -60,15 +60,25 @@ func TestDemoInterrupted(t *testing.T) {
 	if isListening(socket) {
 		t.Error("the node is still running")
 	}
-	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
-		t.Errorf("leftover files: %v, error: %v", left, err)
+	checkNoFilesLeft(t, dir)
+}
+
+// As in "kvtier demo | head -1", the demo's reader goes away while the nodes run.
+func TestDemoOutputClosed(t *testing.T) {
+	t.Parallel()
+	dir := clusterTempDir(t)
+	cmd := exec.Command("sh", "-c", `"$0" demo --temp-dir "$1" | head -1`, daemonBinary(t), dir)
+	out, err := cmd.CombinedOutput()
+	if err != nil || !bytes.Contains(out, []byte("broken pipe")) {
+		t.Errorf("the demo did not report a broken pipe: %v\n%s", err, out)
 	}
+	checkNoFilesLeft(t, dir)
 }
 
 // The node must not outlive a demo that is killed with SIGKILL.
 func TestDemoKilled(t *testing.T) {
 	t.Parallel()
-	cmd, socket := startDemo(t, t.TempDir())
+	cmd, socket := startDemo(t, clusterTempDir(t))
 	if err := cmd.Process.Signal(syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}

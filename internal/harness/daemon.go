@@ -207,6 +207,27 @@ func (d *Daemon) ReadyField(name string) string {
 	return ""
 }
 
+// RunCommand runs the daemon's program as an operator's command against it, and returns the standard
+// output. The command runs in the daemon's directory, and is killed if ctx ends.
+func (d *Daemon) RunCommand(ctx context.Context, args ...string) ([]byte, error) {
+	program, err := filepath.Abs(d.cmd.Path)
+	if err != nil {
+		return nil, err
+	}
+
+	// Naming the socket keeps the command away from the user's saved context, which may be a real cluster.
+	var stderr bytes.Buffer
+	cmd := exec.CommandContext(ctx, program, args...)
+	cmd.Dir = d.cfg.Dir
+	cmd.Env = append(CleanEnv(os.Environ()), "KVTIER_SOCKET="+SocketIn("."))
+	cmd.Stderr = &stderr
+	stdout, err := cmd.Output()
+	if err != nil {
+		return nil, fmt.Errorf("%w\n%s", err, bytes.TrimSpace(stderr.Bytes()))
+	}
+	return stdout, nil
+}
+
 // PID returns the process ID.
 func (d *Daemon) PID() int { return d.cmd.Process.Pid }
 

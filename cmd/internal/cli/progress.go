@@ -11,7 +11,8 @@ import (
 // ProgressBar is a progress bar that is shown only on a terminal.
 type ProgressBar struct {
 	name      string
-	container *mpb.Progress // nil without a terminal
+	terminal  io.Writer     // nil without a terminal
+	container *mpb.Progress // nil, like bar, unless the bar is shown
 	bar       *mpb.Bar
 }
 
@@ -19,17 +20,18 @@ type ProgressBar struct {
 func NewProgressBar(w io.Writer, name string) *ProgressBar {
 	p := &ProgressBar{name: name}
 	if f, ok := w.(*os.File); ok && IsTerminal(f) {
-		p.container = mpb.New(mpb.WithOutput(w), mpb.WithWidth(48))
+		p.terminal = w
 	}
 	return p
 }
 
 // Update sets the bar's position. It is not safe for concurrent use.
 func (p *ProgressBar) Update(done, total int64) {
-	if p.container == nil {
+	if p.terminal == nil {
 		return
 	}
 	if p.bar == nil {
+		p.container = mpb.New(mpb.WithOutput(p.terminal), mpb.WithWidth(48))
 		p.bar = p.container.New(total, mpb.BarStyle(),
 			mpb.PrependDecorators(decor.Name(p.name+" "), decor.CountersNoUnit("%d / %d")),
 			mpb.AppendDecorators(decor.Percentage(), decor.Name(" "), decor.AverageETA(decor.ET_STYLE_MMSS)),
@@ -38,13 +40,13 @@ func (p *ProgressBar) Update(done, total int64) {
 	p.bar.SetCurrent(done)
 }
 
-// Close removes the bar.
+// Close removes the bar, if it is shown. A later Update shows it again.
 func (p *ProgressBar) Close() {
-	if p.container == nil {
+	if p.bar == nil {
 		return
 	}
-	if p.bar != nil {
-		p.bar.Abort(true)
-	}
+	p.bar.Abort(true)
 	p.container.Wait()
+	p.bar = nil
+	p.container = nil
 }

@@ -113,6 +113,7 @@ func (r *ClusterRun) OpenEngines(ctx context.Context) error {
 				Socket:       n.Daemon.Socket(),
 				Engine:       fmt.Sprintf("bench-%d", i+1),
 				StagingBytes: min(maxStagingBytes, r.Config.Node.RAM/8),
+				DevicePool:   r.Config.Node.HBM > 0,
 			},
 		)
 		if err != nil {
@@ -127,6 +128,9 @@ func (r *ClusterRun) OpenEngines(ctx context.Context) error {
 			Ledger:  r.Ledger,
 			Stats:   &r.Stats,
 			Parts:   1,
+		}
+		if r.Config.Node.HBM > 0 {
+			e.TargetTier = client.TierHBM
 		}
 
 		r.Engines = append(r.Engines, e)

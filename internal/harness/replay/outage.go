@@ -39,7 +39,11 @@ func (r *ClusterRun) killPoints() map[int]OutageTarget {
 	if !r.Config.Kills {
 		return nil
 	}
-	return map[int]OutageTarget{r.Config.Requests / 3: TargetLeader, r.Config.Requests * 2 / 3: TargetFollower}
+
+	// In a trace of one request the two points coincide, and only the leader is killed.
+	points := map[int]OutageTarget{r.Config.Requests * 2 / 3: TargetFollower}
+	points[r.Config.Requests/3] = TargetLeader
+	return points
 }
 
 // PlannedOutage is an outage that PrepareOutage has set up and RunOutage will carry out.

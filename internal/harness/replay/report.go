@@ -70,18 +70,12 @@ type Report struct {
 	FirstErrors         []string         `json:"first_errors,omitempty"`
 }
 
-// HeadlineRows returns the rows that lead the table: what the cache saved, and on which traffic.
-func (r *Report) HeadlineRows() []report.Row {
-	return []report.Row{
+// Rows implements report.Report.
+func (r *Report) Rows() []report.Row {
+	rows := []report.Row{
 		report.NewRow("prefill tokens saved", fmt.Sprint(r.HitTokens),
 			fmt.Sprintf("%s of %d prompt tokens", report.FormatPercent(r.HitTokens, r.Tokens), r.Tokens)),
 		report.NewRow("trace", "", r.Trace),
-	}
-}
-
-// Rows implements report.Report.
-func (r *Report) Rows() []report.Row {
-	rows := append(r.HeadlineRows(),
 		report.NewRow(
 			"requests",
 			fmt.Sprint(r.Requests),
@@ -100,7 +94,7 @@ func (r *Report) Rows() []report.Row {
 		),
 		report.NewRow("hit rate, tokens", report.FormatFraction(r.TokenHitRate),
 			fmt.Sprintf("upper bound %s", report.FormatFraction(r.MaxTokenHitRate))),
-		report.NewRow("  hits from HBM", fmt.Sprint(r.HitsByTier.HBM),
+		report.NewRow("  hits from emulated HBM", fmt.Sprint(r.HitsByTier.HBM),
 			report.FormatPercent(r.HitsByTier.HBM, r.HitBlocks)),
 		report.NewRow("  hits from RAM", fmt.Sprint(r.HitsByTier.RAM),
 			report.FormatPercent(r.HitsByTier.RAM, r.HitBlocks)),
@@ -110,7 +104,7 @@ func (r *Report) Rows() []report.Row {
 			fmt.Sprintf("%d blocks rejected for lack of space", r.RefusedBlocks)),
 		report.NewRow("read in place", units.FormatBytes(r.BytesByPath.InPlace), "zero-copy"),
 		report.NewRow("written", units.FormatBytes(r.BytesByPath.Staged), "copied once from staging"),
-	)
+	}
 
 	if n := r.BytesByPath.StreamRead + r.BytesByPath.StreamSent; n > 0 {
 		rows = append(rows, report.NewRow("streamed", units.FormatBytes(n), "over TCP"))
@@ -121,14 +115,15 @@ func (r *Report) Rows() []report.Row {
 		report.NewRow("commit", r.CommitUS.String(), ""),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 		report.NewRow("lost pages", fmt.Sprint(r.LeaseViolations), "reused while leased; must be 0"),
-		report.NewRow("phantom blocks", fmt.Sprint(r.PhantomBlocks), "must be 0"),
+		report.NewRow("phantom blocks", fmt.Sprint(r.PhantomBlocks), "served but never stored; must be 0"),
 		report.NewRow("corrupt pages", fmt.Sprint(r.CorruptPages), "detected by the node and treated as misses"),
 	)
 	if r.DecodedRequests > 0 {
 		rows = append(
 			rows,
 			report.NewRow("attention in place", fmt.Sprintf("%d requests", r.DecodedRequests),
-				fmt.Sprintf("%d wrong; max relative error %.1g against float64", r.WrongDecodes, r.DecodeRelErr)),
+				fmt.Sprintf("on the CPU; %d wrong; max relative error %.1g against float64",
+					r.WrongDecodes, r.DecodeRelErr)),
 		)
 	}
 

@@ -32,6 +32,9 @@ const (
 type SessionCluster struct {
 	Testbed
 	Tier client.Tier // destination of migrations; TierNone means RAM
+	// EqualNodes gives the third node the tiers of the others, so that it takes its share in a
+	// rebalance or a drain. It still has no engine.
+	EqualNodes bool
 
 	// Set by Open.
 	Nodes   [2]*client.Client
@@ -39,7 +42,7 @@ type SessionCluster struct {
 	nodeIDs [2]string
 }
 
-// Open starts two nodes with the given configuration and a small third voter, and connects the
+// Open starts two nodes with the given configuration and a third voter, and connects the
 // clients. model names the namespace that they register.
 func (c *SessionCluster) Open(
 	ctx context.Context,
@@ -51,8 +54,8 @@ func (c *SessionCluster) Open(
 	hasHBM := node.HBM > 0
 	seedAddr := ""
 	for i := range 3 {
-		// The third node only votes, so it gets small tiers.
-		if i == 2 {
+		// A node that only votes gets small tiers.
+		if i == 2 && !c.EqualNodes {
 			node.RAM = voterBytes
 			node.NVMe = voterBytes
 			node.HBM = 0
