@@ -66,6 +66,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/metrics.md
+      - reference/maturity.md
       - reference/compatibility.md
       - reference/engines.md
       - reference/formats.md

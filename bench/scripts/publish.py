@@ -327,9 +327,9 @@ def summary_table(r: Results) -> str:
         """Return the range of the medians of a product's modes."""
         return format_range((statistics.median(r.rates(system, operation)) for system in systems), 1)
 
-    def versus_peers(operation: str) -> tuple[str, str]:
+    def versus_peers(operation: str, system: str) -> tuple[str, str]:
         return (
-            f"{rates(operation, 'kvtier', 'kvtier-registered')} GB/s",
+            f"{rates(operation, system)} GB/s",
             f"Mooncake {rates(operation, 'mooncake-daemon', 'mooncake-in-process')}, "
             f"LMCache {rates(operation, 'lmcache-in-process')}, Redis {rates(operation, 'redis-unix')}",
         )
@@ -343,8 +343,15 @@ def summary_table(r: Results) -> str:
 
     blocks = 5859
     rows = (
-        ("Local get from Python, 256 KiB pages, every byte copied", *versus_peers("get")),
-        ("Local put from Python, 256 KiB pages, without and with a registered buffer", *versus_peers("put")),
+        ("Local get from Python, 256 KiB pages, every byte copied", *versus_peers("get", "kvtier")),
+        (
+            "Local put from Python, 256 KiB pages, through staging, as in the vLLM connector and the SGLang linker",
+            *versus_peers("put", "kvtier"),
+        ),
+        (
+            "The same from a registered buffer, which only the vLLM offloading tier uses",
+            *versus_peers("put", "kvtier-registered"),
+        ),
         ("Fetch from disk, 32 KiB pages, Go client", *versus_baseline("Fetch from disk, 32 KiB", "an `O_DIRECT` read")),
         ("Node to node with TLS, loopback, 2 connections", *versus_baseline("Node to node, TLS", "plain `crypto/tls`")),
         (

@@ -52,6 +52,7 @@ func newCapacity(out *cli.Output, stderr io.Writer) *cobra.Command {
 starting a node. Report the token hit rate, the GPU time saved, the disk writes per day and
 the busiest stage of the pipeline. Also report the space with which a node could grant each
 --lifetime to every request. The defaults describe one 8-GPU server with Llama 70B.
+Their rates are assumptions, so every time is an estimate. The planner is experimental.
 
 Record a trace with kvtier trace record, or use one in the Mooncake JSON Lines format. The
 exit code is 1 if no size reaches --target-hit-rate.`,

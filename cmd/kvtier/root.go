@@ -19,10 +19,10 @@ func newRoot(stdout, stderr io.Writer) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvtier",
 		Short: "A tiered KV cache for LLM inference",
-		Long: `kvtier caches the KV pages of inference engines in GPU memory, RAM and NVMe. Engines on the
-same machine read them without copying, and the nodes of a cluster share them.
+		Long: `kvtier caches the KV pages of inference engines in RAM, on NVMe and optionally in GPU memory.
+Engines on the same machine load them from shared memory, and the nodes of a cluster share them.
 
-  kvtier demo      replay agent traffic through a crash and a restart
+  kvtier demo      see what it does, on three local nodes
   kvtier run       run vLLM or SGLang with a cache
   kvtier serve     run a node
   kvtier doctor    check this machine and suggest fixes`,

@@ -84,7 +84,7 @@ def documented_row(model: Model, engine: CudaEngine, saved: float) -> str:
     audited = "no" if worker.comparer.obstacle else "yes"
     cells = [model.name, "vLLM", " ".join(flags) or "none", model.draft.get("method", "none"), hits, size, audited]
     cells.append(worker.nan_coverage.partition(" (")[0])
-    return f"| {' | '.join(cells)} | shapes, {model.gpu} |"
+    return f"| {' | '.join(cells)} | shapes, simulated {model.gpu} |"
 
 
 @each_model

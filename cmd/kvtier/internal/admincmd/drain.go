@@ -68,7 +68,7 @@ func newDrain(out *cli.Output, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
 		Short: "Move sessions, grants and the most valuable blocks off a node",
-		Long: `Take a node out of service without failing any fetch. The node is cordoned, and its
+		Long: `Prepare a node to stop without losing sessions, grants or the quorum. It is cordoned, and its
 sessions, its grants and its vote move to other nodes. Its other blocks are offered to them,
 hottest first, and displace only blocks of less worth. The node is then marked as drained.
 It keeps serving until you stop it, and stays drained, even after a restart, until you run

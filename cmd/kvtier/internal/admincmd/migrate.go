@@ -28,7 +28,8 @@ func newMigrate(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Use:   "migrate [TENANT/]SESSION --to NODE",
 		Short: "Migrate a live session and its pages to another node",
 		Long: `Migrate a session while its engine keeps running. Missing pages are pre-copied in rounds.
-Appends then pause for a few milliseconds while the rest is copied and ownership changes.
+Appends then pause while the rest is copied and ownership changes, which took up to about 40 ms
+between nodes on one machine.
 After any failure, exactly one of the two nodes owns the session.
 
 The migration continues if this command is interrupted. Use --cancel to abort it.`,

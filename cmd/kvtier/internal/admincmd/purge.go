@@ -45,6 +45,7 @@ func newPurge(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Long: `Remove the selected namespaces' pages from HBM, RAM and NVMe on every node, erase their bytes
 from the disks, and close their sessions. Current readers finish, and engines can store again
 at once. Reset the engines' own prefix caches first, or they will store the same pages again.
+This is not a secure erase: a drive or a file system may keep old copies of overwritten bytes.
 
 A node that is unreachable may serve its own copies until it reconnects, and then purges them.
 It is listed as pending. A node with a disk that cannot be erased is listed as incomplete. The
