@@ -32,7 +32,8 @@ build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is 
 demo: build ## Show tiers, sharing, migration and failover on three local nodes
 	bin/kvtier demo
 
-test: test-go test-python ## Run the unit tests of every Go and Python package
+test: build ## Run the Go and Python unit tests side by side; test-engines covers code that needs PyTorch
+	@$(MAKE) --no-print-directory --keep-going --jobs=2 --assume-old=build test-go test-python-buffered
 
 test-race: $(STUB_IF_AMD64) ## Run the Go unit tests with the race detector and invariant checks
 	$(GO) list $(PKGS) > bin/race-packages
@@ -41,13 +42,13 @@ test-race: $(STUB_IF_AMD64) ## Run the Go unit tests with the race detector and 
 
 test-e2e: test-e2e-go test-failpoints test-e2e-python test-wheel ## Run multi-process and full-length tests
 
-test-engines: $(ENGINE_SUITES) ## Test the adapters with real engines (installs two environments, 15 GB in total)
+test-engines: $(shell .ci/list-suites engines) ## Test the adapters with real engines (installs two environments, 15 GB in total)
 
 lint: lint-go lint-python lint-cuda proto-check docs ## Run all linters and check generated code and docs
 
 fmt: $(PYENV)/ready ## Format the Go and Python code
 	$(LINTER) fmt ./...
-	$(RUFF) format . ../../examples ../../bench/scripts ../../bench/gpucheck
+	$(RUFF) format . ../../examples ../../bench/scripts ../../bench/gpucheck ../../.ci/test-all
 
 docs: $(MKDOCS)/ready ## Build the documentation site into bin/site
 	$(MKDOCS)/bin/mkdocs build --strict

@@ -62,9 +62,8 @@ gpu-check: $(STUB_IF_AMD64) ## Package bin/gpu-check; copy it to a GPU machine a
 
 # Each published benchmark runs at a tiny size, on generated traces and a model with random weights. The figures
 # mean nothing.
-TINY         := bin/tiny
-RUN_TINY     := env -u KVTIER_TRACES $(MAKE) RESULTS=$(TINY)/results
-BENCH_SUITES := $(addprefix test-bench-,record scale peers vllm cluster plots)
+TINY     := bin/tiny
+RUN_TINY := env -u KVTIER_TRACES $(MAKE) RESULTS=$(TINY)/results
 
 TINY_CHATS := --model $(TINY)/model --chats 4 --concurrency 1 --overflow-turns 1 \
 	--document-tokens 128 --message-tokens 8 --reply-tokens 2
@@ -72,7 +71,7 @@ TINY_CHATS := --model $(TINY)/model --chats 4 --concurrency 1 --overflow-turns 1
 # Every system, and every scenario. Each product has its own code for a restart and for a scale-in.
 TINY_CLUSTER_CASES := round-robin/* restart/* scale-in/* large-disks/* 2x/* sticky/kvtier-ram roomy/kvtier-ram
 
-test-bench: $(BENCH_SUITES) ## Run every published benchmark at a tiny size
+test-bench: $(shell .ci/list-suites bench) ## Run every published benchmark at a tiny size
 
 test-bench-record: build
 	$(RUN_TINY) bench BENCHFLAGS=--tiny

@@ -14,7 +14,6 @@ demo-failover: build $(ENGINES)/ready $(NGINX) ## Kill a vLLM server and its nod
 
 # Each engine group runs in its own process, because vLLM allows one connector per process and some
 # groups have private packages in $(ENGINES)/GROUP.
-ENGINE_GROUPS      := scheduling vllm inplace audit models transformers tier lmcache sglang run examples sessions events pinned
 tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
 	engine_vllm_weights.py engine_vllm_inputs.py engine_vllm_usage.py engine_vllm_audit.py engine_vllm_grants.py \
 	engine_vllm_sharing.py engine_vllm_nans.py engine_vllm_hybrid.py engine_vllm_types.py
@@ -35,8 +34,6 @@ tests-llmd         := engine_llmd.py
 
 # Cached bytecode halves an engine's startup time.
 ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
-
-ENGINE_SUITES := $(ENGINE_GROUPS:%=test-engine-%) test-vllm-releases test-engine-llmd demo-migration demo-failover
 
 test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \

@@ -14,8 +14,8 @@ lint-go:
 RUFF := cd client/python && $(CURDIR)/$(PYENV)/bin/ruff --config pyproject.toml
 
 lint-python: $(PYENV)/ready
-	$(RUFF) check . ../../examples ../../bench/scripts ../../bench/gpucheck
-	$(RUFF) format --check . ../../examples ../../bench/scripts ../../bench/gpucheck
+	$(RUFF) check . ../../examples ../../bench/scripts ../../bench/gpucheck ../../.ci/test-all
+	$(RUFF) format --check . ../../examples ../../bench/scripts ../../bench/gpucheck ../../.ci/test-all
 	cd client/python && $(CURDIR)/$(PYENV)/bin/mypy
 
 lint-cuda: $(CUDA_H)/ready
@@ -46,7 +46,8 @@ proto-python: $(PYPROTO)/ready
 
 proto-check: $(TOOLS)/buf
 	$(TOOLS)/buf lint
-	rm -rf bin/.proto && $(MAKE) -s proto PROTO_OUT=bin/.proto
+	rm -rf bin/.proto
+	$(MAKE) -s proto PROTO_OUT=bin/.proto
 	@cd bin/.proto && for f in $$(find . -type f); do \
 		cmp $$f $(CURDIR)/$$f || { echo "generated code is stale; run make proto"; exit 1; }; done
 	@if tag=$$(git describe --tags --abbrev=0 2>/dev/null); then $(TOOLS)/buf breaking --against ".git#tag=$$tag"; fi

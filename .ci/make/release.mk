@@ -1,6 +1,6 @@
 ##@ Packages and releases
 
-.PHONY: static wheel dist dist-packages release-draft test-all
+.PHONY: static wheel dist dist-packages release-draft shared-by-lanes test-all
 
 static: ## Build bin/kvtier-static, a static binary without CUDA or RDMA support
 	$(GO) build -tags nocuda -ldflags '$(LDFLAGS)' -o bin/kvtier-static ./cmd/kvtier
@@ -28,10 +28,8 @@ release-draft: ## Upload dist/ as a draft of the GitHub release for the current 
 		awk -v version=$${tag#v} '/^## / { inside = ($$2 == version); next } inside' CHANGELOG.md | \
 		gh release create $$tag dist/* --draft --verify-tag --notes-file -
 
-# test-e2e-go includes the tests of test-go, at full length.
-SUITES ?= lint lint-workflows test-python test-e2e-go test-failpoints test-e2e-python test-wheel test-race \
-	test-upgrade test-s3 test-console test-monitoring test-deploy ptx-check test-budgets test-shapes $(ENGINE_SUITES) \
-	$(BENCH_SUITES) test-platforms test-kubernetes test-engine-latest
+# test-all makes these before it starts its lanes, which would otherwise both write them.
+shared-by-lanes: build $(STUB_IF_AMD64) $(PYENV)/ready $(NGINX)
 
-test-all: ## Run every suite that has not passed on these sources yet, and print each one's result and time
-	@.ci/test-all $(SUITES)
+test-all: ## Run the suites (or SUITES) whose files have changed since they passed, and print each one's result and time
+	@$(PYTHON) .ci/test-all $(SUITES)

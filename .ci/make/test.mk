@@ -18,6 +18,11 @@ test-go: $(STUB_IF_AMD64)
 test-python: build $(PYENV)/ready
 	$(PYTEST) -m "not e2e"
 
+# Prints its output in one piece at the end, so that it does not mix with that of the Go tests.
+.PHONY: test-python-buffered
+test-python-buffered: build
+	@output=$$($(MAKE) --assume-old=build test-python 2>&1); status=$$?; printf '\n%s\n\n' "$$output"; exit $$status
+
 # Settings of test-race.
 #
 # The race detector needs cgo. The pebblegozstd tag avoids compiling Pebble's C zstd, which the
@@ -38,12 +43,13 @@ test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(NGINX)
 
 # Negative controls: inject bugs through a build overlay and check that the tests detect them.
 FAILPOINT_FLAGS := -tags e2e,failpoint -overlay bin/failpoints/overlay.json
+FAILPOINT_PKGS   = $(sort $(dir $(shell find ./internal ./server ./tier -name failpoint_test.go)))
 
 test-failpoints:
 	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
 	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/ ./cmd/kvtier ./cmd/kvtier-bench
 	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
-		-run Failpoint $(TESTFLAGS) $$(find ./internal ./server ./tier -name failpoint_test.go -printf '%h\n')
+		-run Failpoint $(TESTFLAGS) $(FAILPOINT_PKGS)
 
 # The programs are the recorded release, the working tree, and an overlay that imitates the release after the tree's.
 RELEASED      ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)

@@ -9,23 +9,26 @@ permissions:
   contents: read
 
 jobs:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      suites: ${{ steps.list.outputs.suites }}
+    steps:
+      - uses: actions/checkout@v6
+        with: {persist-credentials: false}
+      - id: list
+        shell: bash
+        run: .ci/list-suites ci | jq -Rnr '"suites=\([inputs])"' >>"$GITHUB_OUTPUT"
+
   check:
+    needs: list
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        target:
-          - lint
-          - lint-workflows
-          - test
-          - test-race
-          - test-e2e
-          - test-upgrade
-          - test-s3
-          - test-budgets
-          - test-engine-scheduling
-          - demo
+        suite: ${{ fromJSON(needs.list.outputs.suites) }}
     steps:
       - uses: actions/checkout@v6
         with: {fetch-depth: 0, persist-credentials: false}
@@ -34,4 +37,4 @@ jobs:
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - uses: mamba-org/setup-micromamba@v2
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.suite }}
