@@ -26,7 +26,6 @@ type PlanOptions struct {
 	NodeBytesPerSecond  int64         // sent or received per node
 	TotalBytesPerSecond int64         // across all nodes
 	Timeout             time.Duration // the plan then stops and reports the unfinished work
-	DropCold            bool          // drain only: do not offer cold blocks; deprecated in favor of Timeout
 	HotWindow           time.Duration // data used this recently is hot; default 1 min
 }
 
@@ -35,7 +34,6 @@ func (o PlanOptions) encode() *kvtierv1.PlanOptions {
 		NodeBytesPerSecond:  uint64(max(0, o.NodeBytesPerSecond)),
 		TotalBytesPerSecond: uint64(max(0, o.TotalBytesPerSecond)),
 		DeadlineMs:          uint64(max(0, o.Timeout.Milliseconds())),
-		DropCold:            o.DropCold,
 		HotWindowMs:         uint64(max(0, o.HotWindow.Milliseconds())),
 	}
 }

@@ -119,11 +119,6 @@ func judgeMembers(nodes []*kvtierv1.NodeStatus, checked *kvtierv1.InitClusterRes
 		}
 	}
 
-	// A node of release 0.2 does not say whose addresses are wrong, so assume that each is a listed node's.
-	if len(wrong) == 0 {
-		problems = checked.GetAddressProblems()
-		reachable = min(reachable, max(0, len(nodes)-len(problems)))
-	}
 	if reachable >= want {
 		return problems, nil
 	}

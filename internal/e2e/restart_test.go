@@ -183,15 +183,16 @@ func (b *busyCluster) awaitTurns() {
 	}
 }
 
-// runLoop runs the loop of the upgrade runbook that starts with a line. It imitates the commands that need a
-// server, and installs program. replacements are pairs of old and new text.
-func (b *busyCluster) runLoop(firstLine, program string, replacements ...string) {
+// runLoop runs the upgrade runbook's loop for nodes without disks. It imitates the commands that need a server, and
+// installs program.
+func (b *busyCluster) runLoop(program string) {
+	const firstLine = "kvtier drain $node &&"
 	runbook, err := os.ReadFile("../../docs/runbooks/upgrade.md")
 	loop := regexp.MustCompile(`(?s)do\s+(` + regexp.QuoteMeta(firstLine) + `.*?) \|\| break`).FindSubmatch(runbook)
 	if loop == nil {
 		b.t.Fatalf("the runbook has no loop that starts with %q: %v", firstLine, err)
 	}
-	replacer := strings.NewReplacer(append(replacements, "&&", "", "--context prod --address $node:7440", "")...)
+	replacer := strings.NewReplacer("&&", "", "--context prod --address $node:7440", "")
 
 	for i, node := range b.Nodes {
 		for line := range strings.Lines(replacer.Replace(string(loop[1]))) {
@@ -238,7 +239,7 @@ func (b *busyCluster) finish() (recomputed int) {
 func TestRunbookRestartsFullBusyNodesWithoutDisks(t *testing.T) {
 	testutil.SkipIfShort(t)
 	b := startBusyCluster(t, 3, daemonBinary(t))
-	b.runLoop("kvtier drain $node &&", daemonBinary(t))
+	b.runLoop(daemonBinary(t))
 	if got, limit := b.finish(), liveConversations*firstTurnBlocks/3; got > limit {
 		t.Errorf("%d live blocks were recomputed, want at most %d", got, limit)
 	}

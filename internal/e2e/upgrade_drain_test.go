@@ -3,7 +3,6 @@
 package e2e
 
 import (
-	"bytes"
 	"os/exec"
 	"testing"
 	"time"
@@ -14,8 +13,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Under a leader of each release, a full, busy node of each release is drained. A drain in which the earlier release
-// takes either role may fail, but the cluster keeps its sessions and grants.
+// Under a leader of each release, a full, busy node of each release is drained. Each drain succeeds, and the
+// cluster keeps its sessions and grants.
 func TestUpgradeWithDrainsInAMixedCluster(t *testing.T) {
 	released := releasedBuild(t)
 	b := startBusyCluster(t, 15, released.program)
@@ -74,16 +73,11 @@ func (b *busyCluster) drainUnder(leaderBuild build, node int) {
 	output, err := exec.CommandContext(b.t.Context(), currentBuild.program,
 		"drain", name, "--deadline", "20s", "--socket", socket).CombinedOutput()
 	b.t.Logf("the drain of %s under %v: %v\n%s", name, leaderBuild.version, err, output[max(0, len(output)-600):])
-
-	// After a failure, the node stays, and so may its grants.
-	holders := []int{nextNode(node, 1), nextNode(node, 2)}
 	if err != nil {
-		isCurrent := leaderBuild.program == currentBuild.program && b.Nodes[node].Config.Program == currentBuild.program
-		if isCurrent || !bytes.Contains(output, []byte(name+" did not complete")) {
-			b.t.Fatalf("the drain of %s failed: %v", name, err)
-		}
-		holders = append(holders, node)
+		b.t.Fatalf("the drain of %s failed: %v", name, err)
 	}
+
+	holders := []int{nextNode(node, 1), nextNode(node, 2)}
 	if held := b.grantTokens("held_tokens", holders...); held < granted {
 		b.t.Errorf("%d of %d granted tokens are left", held, granted)
 	}

@@ -374,10 +374,10 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	u.checkSessions()
 }
 
-// The runbook's loop for a failing drain keeps the sessions, whichever releases lead and drain.
+// The runbook's loop for nodes without disks keeps the sessions, whichever releases lead and drain.
 func TestUpgradeOfFullNodesWithoutDisks(t *testing.T) {
 	b := startBusyCluster(t, 14, releasedBuild(t).program)
-	b.runLoop("kvtier drain $node --deadline 10m", currentBuild.program, "10m", "20s")
+	b.runLoop(currentBuild.program)
 	b.expectCLIOn(0, cliSucceeds, "", "cluster", "finalize")
 	b.finish()
 }

@@ -20,15 +20,12 @@ type Version uint16
 // The versions. Raise Previous and Current with the first change after a release, and in the Python client too.
 const (
 	First    Version = 0x0001
-	Previous Version = 0x0002 // the oldest at which this build can run
-	Current  Version = 0x0003
+	Previous Version = 0x0003 // the oldest at which this build can run
+	Current  Version = 0x0004
 )
 
-// DrainByOffers is the version from which a drain moves sessions without their pages, and offers its blocks to peers.
+// DrainByOffers is the version from which the record of a drain lists the blocks that it has left behind.
 const DrainByOffers Version = 0x0003
-
-// SavesRelyOnPeers is the version from which an ordinary save skips the blocks that a peer keeps.
-const SavesRelyOnPeers Version = 0x0003
 
 // String returns the number of the release, such as "0.1".
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v>>8, v&0xff) }

@@ -4,7 +4,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
@@ -105,15 +104,6 @@ func TestSkippedBatchesFormOneChain(t *testing.T) {
 		p.saver.Save(tier.ReserveRequest{Hashes: tail, Parent: head[7]}, clustertest.Page)
 		p.check(p.saver.Tiers.Adopt(p.NamespaceID, p.req.Hashes, false))
 		p.Eventually(time.Second, "a local copy", func() bool { return p.stored() == promptBlocks })
-	})
-}
-
-func TestSavesSkipOnlyOnceFinalized(t *testing.T) {
-	t.Parallel()
-	withHeldPrompt(t, func(tc *testCluster) { tc.Version = release.SavesRelyOnPeers - 1 }, func(p *heldPrompt) {
-		if stored := p.save(); stored != promptBlocks {
-			p.T.Errorf("stored %d of %d blocks", stored, promptBlocks)
-		}
 	})
 }
 

@@ -562,7 +562,7 @@ func (x *GetStatusResponse) GetDiagnoses() []*Diagnosis {
 	return nil
 }
 
-// Diagnosis is a misconfiguration that a node has found. Nodes of release 0.2 send none.
+// Diagnosis is a misconfiguration that a node has found.
 type Diagnosis struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// What is wrong.

@@ -377,9 +377,9 @@ const (
 	StepKind_STEP_KIND_UNSPECIFIED StepKind = 0
 	// Migrate a session.
 	StepKind_STEP_KIND_MOVE StepKind = 1
-	// Copy unreplicated blocks that belong to no session. Only release 0.2 plans this.
+	// Copy unreplicated blocks that belong to no session. Only in plans that were stored before release 0.3.
 	StepKind_STEP_KIND_COPY StepKind = 2
-	// Discard unreplicated blocks that belong to no session. Only release 0.2 plans this.
+	// Discard unreplicated blocks that belong to no session. Only in plans that were stored before release 0.3.
 	StepKind_STEP_KIND_DROP StepKind = 3
 )
 
@@ -509,7 +509,7 @@ const (
 	LeftCause_LEFT_CAUSE_PEER_DISKS LeftCause = 5
 	// The draining node could not read them.
 	LeftCause_LEFT_CAUSE_UNREADABLE LeftCause = 6
-	// They were marked as low-value, or were cold with drop_cold.
+	// They were marked as low-value.
 	LeftCause_LEFT_CAUSE_LOW_VALUE LeftCause = 7
 	// No other node answered. This fails the drain.
 	LeftCause_LEFT_CAUSE_UNREACHABLE LeftCause = 8
@@ -3147,7 +3147,7 @@ type PlanOptions struct {
 	// Timeout in milliseconds on the state machine's clock, at most 30 days. 0: none, except that a drain offers
 	// ordinary blocks for ten minutes only, unless its node is the last one.
 	DeadlineMs uint64 `protobuf:"varint,3,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
-	// Leave cold blocks behind without offering them. This option is deprecated in favor of deadline_ms.
+	// Ignored since release 0.4, but stored plans may have it. A node of 0.3 leaves its cold blocks behind.
 	DropCold bool `protobuf:"varint,4,opt,name=drop_cold,json=dropCold,proto3" json:"drop_cold,omitempty"`
 	// How long a session or block counts as hot after use, in milliseconds. 0: one minute.
 	HotWindowMs   uint64 `protobuf:"varint,5,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`

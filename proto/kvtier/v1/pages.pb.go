@@ -1221,9 +1221,9 @@ type Welcome struct {
 	FenceExtent uint32 `protobuf:"varint,13,opt,name=fence_extent,json=fenceExtent,proto3" json:"fence_extent,omitempty"`
 	// Generation of the latest purge that the node has applied. 0: none.
 	LatestPurge uint64 `protobuf:"varint,16,opt,name=latest_purge,json=latestPurge,proto3" json:"latest_purge,omitempty"`
-	// Id of the node's cluster. Empty: it is standalone, has not joined yet, or runs release 0.2.
+	// Id of the node's cluster. Empty: it is standalone or has not joined yet.
 	Cluster string `protobuf:"bytes,17,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	// The node is in no cluster and does not wait to join one. Release 0.2 never sets this.
+	// The node is in no cluster and does not wait to join one.
 	Standalone    bool `protobuf:"varint,18,opt,name=standalone,proto3" json:"standalone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

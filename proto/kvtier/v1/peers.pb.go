@@ -342,7 +342,7 @@ type AddressCheck struct {
 	TokenMissing bool `protobuf:"varint,6,opt,name=token_missing,json=tokenMissing,proto3" json:"token_missing,omitempty"`
 	// In the third message: some node has reached the sender at peer_address since the sender started.
 	Verified bool `protobuf:"varint,7,opt,name=verified,proto3" json:"verified,omitempty"`
-	// With peer_fault: another node answers at that address, which no partition can cause. Release 0.2 never sets it.
+	// With peer_fault: another node answers at that address, which no partition can cause.
 	ReachedWrongNode bool `protobuf:"varint,8,opt,name=reached_wrong_node,json=reachedWrongNode,proto3" json:"reached_wrong_node,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -909,7 +909,7 @@ type OfferBlocksRequest struct {
 	// Fetch the blocks that the receiver lacks, if it has free or colder space.
 	Spill bool `protobuf:"varint,6,opt,name=spill,proto3" json:"spill,omitempty"`
 	// The caller is being drained, and lists the best blocks first. The receiver takes each one that displaces only
-	// blocks of less worth. Release 0.2 ignores this field, and treats the offer as a spill.
+	// blocks of less worth. The caller also sets spill.
 	Drain bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
 	// Drain only: the tenant's maximum age on the caller, or 0. A laxer receiver would not get the pages.
 	MaxAgeSeconds uint32 `protobuf:"varint,8,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
@@ -1942,7 +1942,7 @@ func (x *GetMigrationRequest) GetAwaitEnd() bool {
 // GetNodeUsageRequest is the request of PeerService.GetNodeUsage.
 type GetNodeUsageRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A block is hot for this many milliseconds after its last use.
+	// Unused since release 0.4.
 	HotWindowMs   uint64 `protobuf:"varint,1,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1990,9 +1990,9 @@ type GetNodeUsageResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Usage per tier.
 	Tiers []*TierUse `protobuf:"bytes,1,rep,name=tiers,proto3" json:"tiers,omitempty"`
-	// Bytes of hot blocks that no other live node holds, less those of local sessions.
+	// Only release 0.3 sets it. Callers add it to unreplicated_cold_bytes.
 	UnreplicatedHotBytes uint64 `protobuf:"varint,2,opt,name=unreplicated_hot_bytes,json=unreplicatedHotBytes,proto3" json:"unreplicated_hot_bytes,omitempty"`
-	// The other bytes that no other live node holds.
+	// Bytes that no other live node holds, less unreplicated_hot_bytes.
 	UnreplicatedColdBytes uint64 `protobuf:"varint,3,opt,name=unreplicated_cold_bytes,json=unreplicatedColdBytes,proto3" json:"unreplicated_cold_bytes,omitempty"`
 	// Recent throughput of cache hits.
 	HitBytesPerSecond uint64 `protobuf:"varint,4,opt,name=hit_bytes_per_second,json=hitBytesPerSecond,proto3" json:"hit_bytes_per_second,omitempty"`
@@ -2083,13 +2083,13 @@ type EvacuateRequest struct {
 	Plan []byte `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
 	// Attempt number, from 1. If a later attempt with the same options is running, it continues.
 	Attempt uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// Preferred distribution of the bytes. Only release 0.2 uses it.
+	// Unused since release 0.3.
 	Targets []*EvacuateTarget `protobuf:"bytes,3,rep,name=targets,proto3" json:"targets,omitempty"`
-	// Rate limit; 0 means unlimited.
+	// Unused since release 0.3.
 	BytesPerSecond uint64 `protobuf:"varint,4,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
-	// Drop cold blocks instead of copying them.
+	// Unused since release 0.3.
 	DropCold bool `protobuf:"varint,5,opt,name=drop_cold,json=dropCold,proto3" json:"drop_cold,omitempty"`
-	// A block is hot for this many milliseconds after its last use.
+	// Unused since release 0.3.
 	HotWindowMs uint64 `protobuf:"varint,6,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
 	// Bytes that the leader knows all attempts to have copied. A restarted node counts on from there.
 	EvacuatedBytes uint64 `protobuf:"varint,7,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
@@ -2181,7 +2181,7 @@ type EvacuateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether the attempt has finished.
 	Ended bool `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`
-	// Bytes copied and verified, per node. Only release 0.2 sets it.
+	// Unused since release 0.3.
 	Targets []*EvacuateTarget `protobuf:"bytes,2,rep,name=targets,proto3" json:"targets,omitempty"`
 	// Total bytes copied.
 	CopiedBytes uint64 `protobuf:"varint,3,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
@@ -2189,9 +2189,9 @@ type EvacuateResponse struct {
 	RemainingBlocks uint64 `protobuf:"varint,4,opt,name=remaining_blocks,json=remainingBlocks,proto3" json:"remaining_blocks,omitempty"`
 	// Size of all blocks that have not moved.
 	RemainingBytes uint64 `protobuf:"varint,5,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
-	// Cold blocks that were dropped. Only release 0.2 sets it.
+	// Unused since release 0.3.
 	DroppedBlocks uint64 `protobuf:"varint,6,opt,name=dropped_blocks,json=droppedBlocks,proto3" json:"dropped_blocks,omitempty"`
-	// Size of those blocks.
+	// Unused since release 0.3.
 	DroppedBytes uint64 `protobuf:"varint,7,opt,name=dropped_bytes,json=droppedBytes,proto3" json:"dropped_bytes,omitempty"`
 	// One-line explanation of why blocks remain.
 	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -3305,7 +3305,7 @@ type ReservePackRequest struct {
 	Used []byte `protobuf:"bytes,4,opt,name=used,proto3" json:"used,omitempty"`
 	// Packs to keep for their grants, in the format of holds.json. Only for a request without a name.
 	Holds []byte `protobuf:"bytes,5,opt,name=holds,proto3" json:"holds,omitempty"`
-	// A drain's upload gets room first, even if another node is uploading its blocks. Release 0.2 ignores this.
+	// A drain's upload gets room first, even if another node is uploading its blocks.
 	Urgent        bool `protobuf:"varint,6,opt,name=urgent,proto3" json:"urgent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

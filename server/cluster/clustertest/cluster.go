@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -38,7 +37,6 @@ type Env struct {
 	MigrationBandwidth int64
 	SpillBandwidth     int64
 	ClockSkew          map[int]time.Duration // initial skew by node index
-	Version            release.Version       // until the cluster is finalized; 0 for this release
 	Store              transport.Store       // optional
 }
 

@@ -219,7 +219,7 @@ func dialPeerPort(
 	case errors.Is(err, peer.ErrSelf):
 		return "reaches itself there", true
 	case err != nil:
-		return fmt.Sprintf("cannot connect (%v)", err), false // release 0.2 looks for the first two words
+		return fmt.Sprintf("cannot connect (%v)", err), false
 	case intro.Node != node:
 		return fmt.Sprintf("reaches node %s there", intro.Node.Short()), true
 	}
@@ -227,7 +227,6 @@ func dialPeerPort(
 }
 
 // diagnose returns the problem with the addresses of owner, or nil. Both sides of a check get the same text.
-// The commands of release 0.2 look for "does not lead to NAME: " in it.
 func diagnose(owner, prober *kvtierv1.AddressCheck) *kvtierv1.Diagnosis {
 	switch {
 	case prober.GetPeerFault() != "":

@@ -26,7 +26,6 @@ const (
 type backlog struct {
 	// Owned by the running attempt.
 	storeBytes int64 // sent to the object store, whether it has kept them or not
-	coldBefore int64 // with drop-cold, the Unix milliseconds before which a last use excludes a block
 
 	mu       sync.Mutex
 	outcomes map[uint64]outcome // by shortKey
@@ -161,7 +160,7 @@ func (bl *backlog) scan(
 				q := query{*o.holder, b.id.Namespace}
 				moved[q] = append(moved[q], *b)
 			case o.inStore || b.Rank == tier.RankGranted:
-			case b.Rank == tier.RankLow || b.LastUsed < bl.coldBefore:
+			case b.Rank == tier.RankLow:
 				f(b, outcome{cause: leftLowValue, failures: maxBlockFailures})
 			case b.LastUsed > o.lastUsed: // a use since the offer has made it worth more
 				f(b, outcome{})

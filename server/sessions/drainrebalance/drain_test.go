@@ -92,7 +92,7 @@ func checkDrained(t *testing.T, tc *testCluster, drained *testNode) {
 		"the node to leave",
 		func() bool { return otherNodes[0].StateOf(drained.ID) == nodeLeft },
 	)
-	if n := otherNodes[0].runner.countSessions(drained.ID, false).owned; n != 0 {
+	if n := otherNodes[0].runner.countSessions(drained.ID).owned; n != 0 {
 		t.Errorf("the drained node still owns %d sessions, want 0", n)
 	}
 
@@ -453,8 +453,8 @@ func TestDeadlineDuringEvacuation(t *testing.T) {
 	}
 }
 
-// With DropCold, blocks that were not used within the hot window are dropped instead of copied.
-func TestDropCold(t *testing.T) {
+// A command of release 0.3 may still send drop_cold. Its drain succeeds, and moves the cold blocks too.
+func TestDropColdIsIgnored(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
@@ -462,12 +462,11 @@ func TestDropCold(t *testing.T) {
 		drained.put(5, 50)
 		time.Sleep(10 * time.Second)
 		writeTestChains(drained, otherNodes[0])
-		p := otherNodes[0].waitForPlanState(
-			otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}), planDone)
-		checkLeft(t, p, leftLowValue, 50)
+		options := &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}
+		otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, options), planDone)
 		checkDrained(t, tc, drained)
-		if n := otherNodes[0].fetch(5, 50); n != 0 {
-			t.Errorf("%d cold blocks were copied, want 0", n)
+		if n := otherNodes[0].fetch(5, 50); n != 50 {
+			t.Errorf("%d cold blocks were copied, want 50", n)
 		}
 	})
 }
@@ -598,7 +597,7 @@ func TestRebalance(t *testing.T) {
 		// Claims are published asynchronously. Until the targets' claims arrive, the source counts
 		// its copies of the migrated blocks as unreplicated and so still looks overloaded.
 		tc.Eventually(time.Second, "the source to see the targets' claims", func() bool {
-			usage, _ := overloaded.runner.localUsage(t.Context(), nil)
+			usage, _ := overloaded.runner.localUsage(t.Context())
 			unreplicated := int(usage.GetUnreplicatedHotBytes()+usage.GetUnreplicatedColdBytes()) / pageBytes
 
 			// Only its remaining sessions and the closed one stay unreplicated.
@@ -822,7 +821,7 @@ func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 	})
 }
 
-// A drain reports dropped cold blocks that had a priority.
+// A drain reports how many of the blocks that it leaves had a priority.
 func TestDrainReportsLostBlockSettings(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
@@ -830,10 +829,15 @@ func TestDrainReportsLostBlockSettings(t *testing.T) {
 		target := tc.Running(drained)[0]
 		drained.put(3, 10)
 		drained.Tiers.Retain(tc.NamespaceID, chain(3, 2), paging.Retention{Priority: 90}, tier.RetainReplace)
-		time.Sleep(2 * defaultHotWindow)
 
-		p := target.waitForPlanState(target.startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), planDone)
-		if checkLeft(t, p, leftLowValue, 10).GetPriorityBlocks() != 2 {
+		// The target has no maximum age, so it must not get the pages.
+		quotas := map[string]tier.Quota{tc.Namespace.Tenant: {MaxAge: time.Hour}}
+		if err := drained.Tiers.SetQuotas(quotas); err != nil {
+			t.Fatal(err)
+		}
+
+		p := target.waitForPlanState(target.startDrain(drained, nil), planDone)
+		if checkLeft(t, p, leftRefused, 10).GetPriorityBlocks() != 2 {
 			t.Errorf("the drain ended with %q, want it to report the lost settings of 2 blocks", p.GetReason())
 		}
 	})

@@ -14,7 +14,6 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -242,24 +241,20 @@ func (d *driver) confirmNoSessions(ctx context.Context, p *dirstate.Plan) bool {
 func (d *driver) describeRemaining(ctx context.Context, p *dirstate.Plan, end *kvtierv1.SetPlanState) {
 	node, result := toNodeID(p.GetNode()), d.evacuationStatus
 	end.EvacuatedBytes = d.evacuatedBytes
-	end.RemainingBytes = result.GetRemainingBytes() + result.GetDroppedBytes()
-	d.r.directory().Read(func(s *dirstate.State) {
-		if s.Version() >= release.DrainByOffers {
-			end.Left = result.GetLeft()
-		}
-	})
+	end.RemainingBytes = result.GetRemainingBytes()
+	end.Left = result.GetLeft()
 	if end.GetState() == planDone {
 		return
 	}
 
-	n := d.r.countSessions(node, false /* ignoreOwnerDown */)
+	n := d.r.countSessions(node)
 	end.RemainingSessions = uint64(n.owned + n.staying)
 	if result.GetEnded() && n.owned == 0 {
 		return
 	}
 
 	data := "an unknown amount of unreplicated data (the node is not responding)"
-	if usage, err := d.r.getNodeUsage(ctx, node, &kvtierv1.GetNodeUsageRequest{}); err == nil {
+	if usage, err := d.r.getNodeUsage(ctx, node); err == nil {
 		end.RemainingBytes = usage.GetUnreplicatedHotBytes() + usage.GetUnreplicatedColdBytes()
 		data = units.FormatBytes(int64(end.GetRemainingBytes())) + " that no other node holds"
 	}
@@ -357,7 +352,7 @@ func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 	copying := d.evacuationStatus != nil && !d.evacuationStatus.GetEnded() && d.blockingCount.owned == 0
 	if now := time.Now(); d.countedAt.IsZero() || (!copying && now.Sub(d.countedAt) >= countInterval) {
 		before := d.blockingCount.backups + d.blockingCount.awaitingTakeover
-		d.blockingCount = d.r.countSessions(toNodeID(p.GetNode()), p.GetOptions().GetDropCold())
+		d.blockingCount = d.r.countSessions(toNodeID(p.GetNode()))
 		d.countedAt = now
 		if d.blockingCount.backups+d.blockingCount.awaitingTakeover < before || before == 0 ||
 			d.countDecreasedAt.IsZero() {
@@ -367,9 +362,8 @@ func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 	return d.blockingCount
 }
 
-// countSessions counts the sessions that block draining a node. With ignoreOwnerDown, it ignores
-// backups whose owner is down.
-func (r *Runner) countSessions(node ids.NodeID, ignoreOwnerDown bool) (n sessionCount) {
+// countSessions counts the sessions that block draining a node.
+func (r *Runner) countSessions(node ids.NodeID) (n sessionCount) {
 	states := map[ids.NodeID]kvtierv1.NodeState{}
 	upNodes := 0
 	n.isLastNode = true
@@ -405,10 +399,8 @@ func (r *Runner) countSessions(node ids.NodeID, ignoreOwnerDown bool) (n session
 		case len(rec.GetBackup()) == 0 || toNodeID(rec.GetBackup()) != node:
 			// The session does not involve the node.
 		case state == nodeDown || state == 0: // 0 means removed
-			if !ignoreOwnerDown {
-				n.backups++
-				n.ownerDownBackups++
-			}
+			n.backups++
+			n.ownerDownBackups++
 		case upNodes > 1 || (upNodes == 1 && state != nodeUp): // only if another node could hold the backup
 			n.backups++
 		}
@@ -600,16 +592,8 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 		d.r.directory().RetireVoter(toNodeID(p.GetNode())) // renew the request, or the vote is restored
 	}
 
-	// Only a node of release 0.2 takes the options from the request.
-	opts := p.GetOptions()
-	req := &kvtierv1.EvacuateRequest{
-		Plan:           d.plan,
-		Attempt:        d.attempt,
-		BytesPerSecond: opts.GetNodeBytesPerSecond(),
-		DropCold:       opts.GetDropCold(),
-		HotWindowMs:    opts.GetHotWindowMs(),
-		EvacuatedBytes: d.evacuatedBytes,
-	}
+	// The draining node reads the plan's options from its own replica.
+	req := &kvtierv1.EvacuateRequest{Plan: d.plan, Attempt: d.attempt, EvacuatedBytes: d.evacuatedBytes}
 
 	// After a failed call, the next iteration asks again.
 	resp, err := d.r.requestEvacuation(ctx, toNodeID(p.GetNode()), req)

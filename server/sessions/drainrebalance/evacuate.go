@@ -217,9 +217,6 @@ func (e *evacuation) timeLeft() time.Duration {
 func (e *evacuation) run(ctx context.Context) {
 	e.r.tier.SetDraining(true)
 	e.backlog.forgetFailures()
-	if e.options.GetDropCold() {
-		e.backlog.coldBefore = e.began.Add(-hotWindowOf(e.options.GetHotWindowMs())).UnixMilli()
-	}
 	granted, _ := e.scanGrants()
 	e.placeGrants(ctx, granted)
 
@@ -231,7 +228,7 @@ func (e *evacuation) run(ctx context.Context) {
 	}
 
 	// Pages should follow their sessions, but a session that is stuck must not use up their time.
-	sessionsHaveLeft := func() bool { return e.r.countSessions(e.r.cfg.Self, true /* ignoreOwnerDown */).owned == 0 }
+	sessionsHaveLeft := func() bool { return e.r.countSessions(e.r.cfg.Self).owned == 0 }
 	await(ctx, min(handoverTimeout, e.timeLeft()/2), sessionsHaveLeft)
 	e.offerSessions(ctx)
 	mirrorsNote := e.awaitMirrors(ctx)

@@ -98,7 +98,7 @@ func TestDrainHandsGrantsOver(t *testing.T) {
 			withGrants(t, 3, test.diskMiB, func(t *testing.T, drained *testNode, peers []*testNode) {
 				test.prepare(peers[0])
 				test.prepare(peers[1])
-				plan := peers[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 1000})
+				plan := peers[0].startDrain(drained, nil)
 				peers[0].flood(2000)
 				peers[0].waitForPlanState(plan, planDone)
 
@@ -150,7 +150,7 @@ func TestDrainFailsWithUnplacedGrants(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withGrants(t, 2, 4, func(t *testing.T, drained *testNode, peers []*testNode) {
 				prepare(drained, peers[0])
-				plan := peers[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 1000})
+				plan := peers[0].startDrain(drained, nil)
 				reason := peers[0].waitForPlanState(plan, planFailed).GetReason()
 				if got := len(drained.grants()); got != grantedBlocks || !strings.Contains(reason, "grant") {
 					t.Errorf("the node has %d grants after %q, want all, and as the reason", got, reason)

@@ -36,7 +36,7 @@ var causeTexts = map[kvtierv1.LeftCause]string{
 		"and ram-only, and room for the namespace",
 	leftPeerDisks:   "the other nodes cannot write to their disks; see kvtier tiers",
 	leftUnreadable:  "they could not be read; see kvtier tiers",
-	leftLowValue:    "they are low-value, or cold with --drop-cold",
+	leftLowValue:    "they are low-value",
 	leftUnreachable: "no other node could be reached; see kvtier nodes, and drain again",
 	leftNotUploaded: "the object store is full or failing, or the tenant is ram-only; raise object-store-size, " +
 		"or add a node",

@@ -29,7 +29,7 @@ func TestDrainOfManySmallSessions(t *testing.T) {
 			start := time.Now()
 			id := tc.Running(drained)[0].startDrain(drained, opts)
 			tc.Eventually(time.Minute, "all sessions to move",
-				func() bool { return tc.Leader().runner.countSessions(drained.ID, false).owned == 0 })
+				func() bool { return tc.Leader().runner.countSessions(drained.ID).owned == 0 })
 			if took := time.Since(start); took > 3*time.Second {
 				t.Errorf("options %v: 200 sessions moved in %v, want at most 3 s", opts, took)
 			}

@@ -2,9 +2,7 @@ package drainrebalance
 
 import (
 	"bytes"
-	"context"
 	"errors"
-	"strings"
 	"testing"
 	"time"
 
@@ -46,36 +44,6 @@ func TestUpdateRunningDrain(t *testing.T) {
 		}
 		if took := time.Since(start); took > 20*time.Second {
 			t.Errorf("a drain whose limit was raised after 10 s took %v", took)
-		}
-	})
-}
-
-// Enabling DropCold on a slow drain of cold blocks ends it promptly, without copying the rest.
-func TestEnableDropColdDuringDrain(t *testing.T) {
-	t.Parallel()
-	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		drained := tc.Follower()
-		otherNodes := tc.Running(drained)
-		drained.put(3, 1000)
-		time.Sleep(2 * time.Minute)
-		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
-		time.Sleep(10 * time.Second)
-		_, err := otherNodes[0].runner.Drain(
-			context.Background(),
-			drained.ID,
-			nil,
-			&kvtierv1.PlanOptions{DropCold: true},
-			"operator",
-		)
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		start := time.Now()
-		p := otherNodes[0].waitForPlanState(id, planDone)
-		if took := time.Since(start); took > 10*time.Second ||
-			otherNodes[0].countHeld(3, 1000)+otherNodes[1].countHeld(3, 1000) == 1000 {
-			t.Errorf("the drain took %v (%s), want at most 10 s and some blocks dropped", took, p.GetReason())
 		}
 	})
 }
@@ -123,24 +91,5 @@ func TestDrainOfANodeThatWentDown(t *testing.T) {
 		}
 		drained.Start()
 		otherNodes[0].waitForPlanState(id, planDone)
-	})
-}
-
-// Blocks that were hot at the start are never dropped, however long the drain takes.
-func TestDropColdOfALongDrain(t *testing.T) {
-	t.Parallel()
-	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		drained := tc.Follower()
-		target := tc.Running(drained)[0]
-		drained.restartWithDisk(tc.DiskMiB << 20)
-		target.restartWithDisk(4 << 20)
-		drained.put(3, 3000)
-		time.Sleep(20 * time.Second) // wait for write-back
-		options := &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 25_000, NodeBytesPerSecond: 30 * pageBytes}
-		p := target.waitForPlan(target.startDrain(drained, options), 10*time.Minute)
-		if p.GetState() != planDone || strings.Contains(p.GetReason(), "cold") {
-			t.Errorf("the drain is %v (%s) with %d of 3000 blocks copied, want none left as cold",
-				p.GetState(), p.GetReason(), target.countHeld(3, 3000))
-		}
 	})
 }

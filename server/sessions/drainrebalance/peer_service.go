@@ -22,9 +22,9 @@ type peerService struct {
 
 func (p peerService) GetNodeUsage(
 	ctx context.Context,
-	req *kvtierv1.GetNodeUsageRequest,
+	_ *kvtierv1.GetNodeUsageRequest,
 ) (*kvtierv1.GetNodeUsageResponse, error) {
-	return p.runner.localUsage(ctx, req)
+	return p.runner.localUsage(ctx)
 }
 
 func (p peerService) Evacuate(ctx context.Context, req *kvtierv1.EvacuateRequest) (*kvtierv1.EvacuateResponse, error) {
@@ -39,18 +39,14 @@ func (p peerService) GetPlanProgress(
 }
 
 // getNodeUsage returns the usage of node, which may be the local node.
-func (r *Runner) getNodeUsage(
-	ctx context.Context,
-	node ids.NodeID,
-	req *kvtierv1.GetNodeUsageRequest,
-) (*kvtierv1.GetNodeUsageResponse, error) {
+func (r *Runner) getNodeUsage(ctx context.Context, node ids.NodeID) (*kvtierv1.GetNodeUsageResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
 	defer cancel()
 
 	if node == r.cfg.Self {
-		return r.localUsage(ctx, req)
+		return r.localUsage(ctx)
 	}
-	return r.cluster.Peer(node).GetNodeUsage(ctx, req)
+	return r.cluster.Peer(node).GetNodeUsage(ctx, &kvtierv1.GetNodeUsageRequest{})
 }
 
 // requestEvacuation starts or polls the evacuation of node, which may be the local node.

@@ -227,10 +227,7 @@ func (finder *replicaFinder) describe(blocks []tier.BlockState) []unreplicatedBl
 }
 
 // localUsage computes the planner's input for this node.
-func (r *Runner) localUsage(
-	ctx context.Context,
-	req *kvtierv1.GetNodeUsageRequest,
-) (*kvtierv1.GetNodeUsageResponse, error) {
+func (r *Runner) localUsage(ctx context.Context) (*kvtierv1.GetNodeUsageResponse, error) {
 	if err := r.checkReady(); err != nil {
 		return nil, err
 	}
@@ -248,21 +245,15 @@ func (r *Runner) localUsage(
 		Shared:       encodeShared(chains),
 		SpilledBytes: uint64(sessionBytes[placement.Spilled]),
 	}
-	sessionBytes[placement.Spilled] = 0 // the rest is about local blocks
 
-	// Only release 0.2 needs the division into hot and cold, and it counts the blocks of sessions separately.
-	hotSince := time.Now().Add(-hotWindowOf(req.GetHotWindowMs())).UnixMilli()
-	var allBytes, hotBytes int64
+	// Callers add the hot and the cold bytes, which release 0.3 still reports separately, so one field serves for all.
 	r.newReplicaFinder().eachChunk(func(blocks []unreplicatedBlock) {
-		for _, b := range slices.DeleteFunc(blocks, func(b unreplicatedBlock) bool { return b.isClaimed() }) {
-			allBytes += b.bytes
-			if b.LastUsed >= hotSince {
-				hotBytes += b.bytes
+		for _, b := range blocks {
+			if !b.isClaimed() {
+				resp.UnreplicatedColdBytes += uint64(b.bytes)
 			}
 		}
 	})
-	resp.UnreplicatedHotBytes = uint64(max(0, hotBytes-sessionBytes.Sum()))
-	resp.UnreplicatedColdBytes = uint64(allBytes) - resp.UnreplicatedHotBytes
 
 	budget, used := r.cfg.Tiers()
 	for i, t := range []kvtierv1.Tier{kvtierv1.Tier_TIER_HBM, kvtierv1.Tier_TIER_RAM, kvtierv1.Tier_TIER_NVME} {
@@ -352,7 +343,7 @@ func (r *Runner) gatherUsage(
 		}
 
 		calls.Go(func() {
-			resp, err := r.getNodeUsage(ctx, n.ID, &kvtierv1.GetNodeUsageRequest{HotWindowMs: o.GetHotWindowMs()})
+			resp, err := r.getNodeUsage(ctx, n.ID)
 			node := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: topology.NodeStatus(n.State)}
 			decodeUsage(&node, resp)
 			mu.Lock()

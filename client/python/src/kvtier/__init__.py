@@ -69,7 +69,7 @@ from kvtier.types import (
 
 logging.getLogger("kvtier").addHandler(logging.NullHandler())
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "BadLayoutError",

@@ -64,7 +64,7 @@ func (f *planFlags) options() (admin.PlanOptions, error) {
 func newDrain(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var target cli.Target
 	var limits planFlags
-	var dryRun, dropCold, statusOnly bool
+	var dryRun, statusOnly bool
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
 		Short: "Move sessions, grants and the most valuable blocks off a node",
@@ -97,20 +97,16 @@ drain again to change its limits.`,
 				return err
 			}
 
-			options.DropCold = dropCold
 			if !cmd.Flags().Changed("deadline") {
 				options.Timeout = 0 // the cluster applies the default, and a running drain keeps its deadline
 			} else if options.Timeout == 0 {
 				options.Timeout = admin.MaxTimeout
 			}
-			if dropCold {
-				fmt.Fprintln(stderr, "warning: --drop-cold is deprecated; use --deadline to shorten a drain")
-			}
 
 			// --status only reads, so reject the flags that would suggest that it changes the drain.
 			if statusOnly {
 				for _, other := range []string{
-					"dry-run", "drop-cold", "max-bandwidth", "max-total-bandwidth", "deadline", "hot-window",
+					"dry-run", "max-bandwidth", "max-total-bandwidth", "deadline", "hot-window",
 				} {
 					if cmd.Flags().Changed(other) {
 						return cli.Usagef("--status cannot be combined with --%s", other)
@@ -136,8 +132,6 @@ drain again to change its limits.`,
 	limits.bind(cmd, 10*time.Minute)
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "print the plan without running it")
 	cmd.Flags().BoolVar(&statusOnly, "status", false, "show the status of the current or last drain")
-	cmd.Flags().BoolVar(&dropCold, "drop-cold", false,
-		"deprecated: do not offer the blocks that were not used within --hot-window")
 	return cmd
 }
 

@@ -14,7 +14,7 @@ class CacheIdentity(NamedTuple):
 
     host: str = socket.gethostname()
     node: str = ""  # empty while the process is not attached
-    cluster: str = ""  # empty if the node is standalone, had not joined yet, or runs release 0.2
+    cluster: str = ""  # empty if the node is standalone or had not joined yet
     standalone: bool = False
     tenant: str = ""
     salt: str = ""  # a digest
@@ -48,7 +48,7 @@ def check_shared(caches: Collection[CacheIdentity]) -> bool:
         log.warning("the engine's workers do not share one cache, so it gets no hits from kvtier: %s", problem)
     elif len(nodes) > 1 and not all(cache.cluster for cache in caches):
         log.warning(
-            "the engine's workers use several nodes, and one has not joined a cluster yet or is too old to tell; "
+            "the engine's workers use several nodes, and one has not joined a cluster yet; "
             "hits need all of them in one cluster, so check `kvtier nodes`"
         )
     return not problem
