@@ -34,63 +34,102 @@ type accessSample struct {
 	dutyErr   error // why it cannot record grants or delete packs, which counts only on the leader
 }
 
-func (s accessSample) fails() bool { return s.pollFails || (s.isLeader && s.dutyErr != nil) }
+// fails reports whether the node cannot do what its current role needs from the store.
+func (s accessSample) fails() bool {
+	failsAsLeader := s.isLeader && s.dutyErr != nil
+	return s.pollFails || failsAsLeader
+}
 
 // accessTracker turns samples into a steady verdict.
 type accessTracker struct {
 	settleTime time.Duration
 
-	last      accessSample
-	since     time.Time // when last.fails changed
+	last  accessSample
+	since time.Time // when last.fails changed; zero before the first sample
+
+	// rest is the length of the latest rest. It never shrinks while the process runs.
 	rest      time.Duration
 	restUntil time.Time
 	restErr   error // the cause of the current rest, if a follower's polls cannot find it
 }
 
-// observe adds a sample and returns the verdict.
+// observe adds a sample and returns the verdict. A leader that is failing hands over to a node that is
+// working. The unspecified verdict is neither, so it causes no election.
 func (t *accessTracker) observe(sample accessSample, now time.Time) kvtierv1.ObjectStoreAccess {
-	if t.last.isLeader && !sample.isLeader && t.last.fails() && now.Sub(t.since) >= t.settleTime {
-		t.rest = min(max(2*t.rest, minRest), maxRest)
-		if !t.last.pollFails {
-			t.rest = max(t.rest, minDutyRest)
-			t.restErr = fmt.Errorf("this node failed as the leader, and is passed over for %v or until it restarts: %w",
-				t.rest, t.last.dutyErr)
-		}
-		t.restUntil = now.Add(t.rest)
+	// A node that loses the leadership while its verdict is "failing" has failed as the leader.
+	hasSteppedDown := t.last.isLeader && !sample.isLeader
+	wasFailing := t.last.fails() && t.isSettled(now)
+	if hasSteppedDown && wasFailing {
+		t.beginRest(now)
 	}
-	if !now.Before(t.restUntil) {
+	isResting := now.Before(t.restUntil)
+	if !isResting {
 		t.restErr = nil
 	}
 
-	if t.since.IsZero() || sample.fails() != t.last.fails() {
+	hasChanged := t.since.IsZero() || sample.fails() != t.last.fails()
+	if hasChanged {
 		t.since = now
 	}
 	t.last = sample
 
 	switch {
-	case now.Sub(t.since) < t.settleTime:
+	case !t.isSettled(now):
+		return kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_UNSPECIFIED
 	case sample.fails():
 		return kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_FAILING
-	case !now.Before(t.restUntil):
-		return kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_WORKING
+	case isResting:
+		return kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_UNSPECIFIED
 	}
-	return kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_UNSPECIFIED
+	return kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_WORKING
+}
+
+// isSettled reports whether the access has been failing, or working, for long enough to count.
+func (t *accessTracker) isSettled(now time.Time) bool { return now.Sub(t.since) >= t.settleTime }
+
+// beginRest keeps the node from offering to lead for a while. t.last is its last sample as the leader.
+func (t *accessTracker) beginRest(now time.Time) {
+	t.rest = min(max(2*t.rest, minRest), maxRest)
+
+	// If the polls worked, the fault is one that only a leader meets. As a follower the node will look
+	// healthy, so it rests for longer, and keeps the cause for the operator.
+	if !t.last.pollFails {
+		t.rest = max(t.rest, minDutyRest)
+		t.restErr = fmt.Errorf("this node failed as the leader, and is passed over for %v or until it restarts: %w",
+			t.rest, t.last.dutyErr)
+	}
+	t.restUntil = now.Add(t.rest)
 }
 
 // accessLoop updates the result of Access. It is apart from the polls, which may hang.
 func (s *Store) accessLoop(ctx context.Context) {
 	for sleep(ctx, accessInterval) {
-		leader, known := s.leader()
-		sample := accessSample{isLeader: known && leader == s.node.ID, pollFails: s.watchdog.problem() != nil}
+		s.sampleAccess()
+	}
+}
 
-		// A follower that waits for the leader to start the epoch can read the store, and could start it.
-		s.mu.Lock()
-		sample.pollFails = sample.pollFails || (s.pollErr != nil && !errors.Is(s.pollErr, errNotReady))
-		sample.dutyErr = cmp.Or(s.holdsErr, s.deleteErr)
-		if s.listed || s.pollErr != nil || sample.fails() {
-			s.access.Store(int32(s.tracker.observe(sample, time.Now())))
-		}
-		s.mu.Unlock()
+// sampleAccess gives the tracker one sample, and publishes its verdict.
+func (s *Store) sampleAccess() {
+	leader, known := s.leader()
+	isHung := s.watchdog.problem() != nil
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	// errNotReady is not a fault. A follower that waits for the leader to start the epoch can read the
+	// store, and could start the epoch if it led.
+	pollHasFailed := s.pollErr != nil && !errors.Is(s.pollErr, errNotReady)
+	sample := accessSample{
+		isLeader:  known && leader == s.node.ID,
+		pollFails: isHung || pollHasFailed,
+		dutyErr:   cmp.Or(s.holdsErr, s.deleteErr),
+	}
+
+	// Until the first poll has ended, the lack of an error does not show that the store works.
+	hasPolled := s.listed || s.pollErr != nil
+	if hasPolled || sample.fails() {
+		verdict := s.tracker.observe(sample, time.Now())
+		s.access.Store(int32(verdict))
 	}
 }
 

@@ -39,6 +39,11 @@ var errNotReady = fmt.Errorf("the object store is not ready: %w", paging.ErrUnav
 // keeper is the leader's account of the budget. A pack counts from its admission until a listing shows that
 // it is gone, so slow deletes hold up uploads instead of overfilling the bucket. It is safe for concurrent
 // use.
+//
+// The bucket holds at most storedBytes + reservedBytes + inheritedBytes: what the last listing found,
+// what this leader has admitted beyond that, and what earlier leaders may have admitted. An upload is
+// admitted only if that sum stays within the budget. A pack may count twice for a while, but every
+// pack counts.
 type keeper struct {
 	cfg   *Config
 	index *index
@@ -87,9 +92,15 @@ func (k *keeper) observe(l leadership, nodes int, now time.Time) {
 		return
 	}
 
+	// Another leader may have changed the bucket, so the account is invalid until the next listing.
+	k.leadership = l
+	k.since = now
+	k.isReady = false
+	k.refusedBytes = 0
+	k.savingSince = time.Time{}
+
 	// Any node may be running uploads that another leader admitted, or this one before a restart.
-	k.leadership, k.since, k.isReady = l, now, false
-	k.inheritedBytes, k.refusedBytes, k.savingSince = 0, 0, time.Time{}
+	k.inheritedBytes = 0
 	if nodes > 1 {
 		k.inheritedBytes = int64(nodes) * k.cfg.inFlightBytes()
 	}
@@ -106,27 +117,37 @@ func (k *keeper) role() leadership {
 func (k *keeper) awaitsListing() bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.isLeader && (!k.isReady || time.Now().Before(k.urgentUntil))
+	if !k.isLeader {
+		return false
+	}
+	return !k.isReady || k.isUrgentWaitingLocked()
 }
+
+// isUrgentWaitingLocked reports whether an urgent upload has found no room lately, and will ask again.
+func (k *keeper) isUrgentWaitingLocked() bool { return time.Now().Before(k.urgentUntil) }
 
 // settle takes the result of a listing, and ends the reservations that this accounts for.
 func (k *keeper) settle(storedBytes int64, listStart time.Time) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 
-	k.storedBytes, k.isReady = storedBytes, !listStart.Before(k.since)
+	// A listing that started before this term may lack packs that the previous leader has admitted.
+	k.storedBytes = storedBytes
+	k.isReady = !listStart.Before(k.since)
+
 	if listStart.Sub(k.since) > reservationTTL {
+		// Every upload of an earlier term had ended before the listing, which therefore counts it.
 		k.inheritedBytes = 0
 	} else if k.isReady {
 		// Earlier leaders kept the budget too, so their uploads fit in the space that is free now. Whatever
 		// this leader deletes from now on is room for new uploads.
 		k.inheritedBytes = min(k.inheritedBytes, max(0, k.cfg.BudgetBytes-storedBytes))
 	}
+
+	// A listed pack is part of storedBytes now. One that is still missing after its time has failed.
+	hasEnded := func(r reservation) bool { return k.index.wasListed(&r.id) || listStart.After(r.expires) }
 	for anchor := range k.reserved {
-		k.releaseLocked(
-			anchor,
-			func(r reservation) bool { return k.index.wasListed(&r.id) || listStart.After(r.expires) },
-		)
+		k.releaseLocked(anchor, hasEnded)
 	}
 }
 
@@ -157,25 +178,29 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 
-	// A node that asks again has failed to upload the first pack.
-	isDuplicate := !r.isUrgent && slices.ContainsFunc(k.reserved[r.id.anchor], func(other reservation) bool {
-		return other.node != r.node && other.id.scope == r.id.scope && other.id.parts.Contains(r.id.parts)
-	})
-	k.index.eachCopy(r.id.namespace, r.id.generation, &r.id.anchor, func(p *pack, _ int) {
-		isDuplicate = isDuplicate || (p.parts.Contains(r.id.parts) && p.age.lastUsed >= r.id.age.lastUsed)
-	})
+	if k.isBeingUploadedLocked(&r) || k.isStored(&r.id) {
+		return &kvtierv1.ReservePackResponse{Duplicate: true}
+	}
 
-	hasRoom := k.storedBytes+k.inheritedBytes+k.reservedBytes+r.bytes <= k.cfg.BudgetBytes &&
-		k.index.len()+k.reservedPacks < k.cfg.MaxPacks
-	if !isDuplicate && !hasRoom && k.isReady {
+	// "Full" makes the node try again later, so it is also the answer while the account is invalid.
+	full := &kvtierv1.ReservePackResponse{Full: true}
+	if !k.isReady {
+		return full
+	}
+
+	if !k.hasRoomLocked(r.bytes) {
+		// Record the demand, so that the next eviction makes room for it; see electionHeadroom.
 		k.refusedBytes = min(k.refusedBytes+r.bytes, k.cfg.BudgetBytes/headroomDivisor)
 		if r.isUrgent {
 			k.urgentUntil = time.Now().Add(urgentTTL)
 		}
+		return full
 	}
-	givesWay := !r.isUrgent && time.Now().Before(k.urgentUntil)
-	if isDuplicate || !hasRoom || givesWay || !k.isReady || !k.isLeader {
-		return &kvtierv1.ReservePackResponse{Duplicate: isDuplicate, Full: !isDuplicate}
+
+	// Other uploads must not take the room that was made for an urgent one before that asks again.
+	givesWay := !r.isUrgent && k.isUrgentWaitingLocked()
+	if givesWay || !k.isLeader {
+		return full
 	}
 
 	k.reserved[r.id.anchor] = append(k.reserved[r.id.anchor], r)
@@ -184,11 +209,48 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 	return &kvtierv1.ReservePackResponse{}
 }
 
+// isBeingUploadedLocked reports whether r can be left to another node that is uploading the same pages.
+func (k *keeper) isBeingUploadedLocked(r *reservation) bool {
+	// A draining node cannot wait to see whether the other upload succeeds.
+	if r.isUrgent {
+		return false
+	}
+	return slices.ContainsFunc(k.reserved[r.id.anchor], func(other reservation) bool {
+		if other.node == r.node {
+			return false // a node asks again only if its first upload has failed
+		}
+		return other.id.scope == r.id.scope && other.id.parts.Contains(r.id.parts)
+	})
+}
+
+// isStored reports whether the bucket has a pack that makes this one needless. A pack with an earlier
+// last use does not, because it expires sooner; see age.go.
+func (k *keeper) isStored(id *packID) (found bool) {
+	k.index.eachCopy(id.namespace, id.generation, &id.anchor, func(p *pack, _ int) {
+		lastsAsLong := p.age.lastUsed >= id.age.lastUsed
+		if lastsAsLong && p.parts.Contains(id.parts) {
+			found = true
+		}
+	})
+	return found
+}
+
+// hasRoomLocked reports whether one more pack stays within the limits on both bytes and packs.
+func (k *keeper) hasRoomLocked(bytes int64) bool {
+	usedBytes := k.storedBytes + k.inheritedBytes + k.reservedBytes
+	usedPacks := k.index.len() + k.reservedPacks
+	return usedBytes+bytes <= k.cfg.BudgetBytes && usedPacks < k.cfg.MaxPacks
+}
+
 // eachKept is index.each without the expired packs that are about to be deleted anyway.
 func (k *keeper) eachKept(f func(*pack)) {
-	hasStuck := len(k.stuckObjects()) > 0
+	// While deletes fail, an expired pack may stay for long, so its space must count.
+	if len(k.stuckObjects()) > 0 {
+		k.index.each(f)
+		return
+	}
 	k.index.each(func(p *pack) {
-		if hasStuck || !p.isExpired(k.index.limitsOf(p.tenant)) {
+		if !p.isExpired(k.index.limitsOf(p.tenant)) {
 			f(p)
 		}
 	})
@@ -220,12 +282,19 @@ func (k *keeper) electionHeadroom() (bytes int64, usedBefore time.Time) {
 // victims returns the packs to evict. Each comes from the tenant that stores the most, so every tenant can
 // keep an equal share. Within a tenant, the least recently used chain goes first, from its end. Held packs stay.
 func (k *keeper) victims() (victims []bucket.Object) {
-	bytes, count := k.newerBytes.Load(), 0
-	k.eachKept(func(p *pack) { bytes, count = bytes+p.bytes, count+1 })
+	bytes := k.newerBytes.Load()
+	count := 0
+	k.eachKept(func(p *pack) {
+		bytes += p.bytes
+		count++
+	})
+
+	// Evict to below the limits, so that uploads find room until the next poll.
 	electionBytes, usedBefore := k.electionHeadroom()
 	extraBytes := bytes + electionBytes - (k.cfg.BudgetBytes - k.cfg.BudgetBytes/headroomDivisor)
 	extraPacks := count - (k.cfg.MaxPacks - k.cfg.MaxPacks/headroomDivisor)
-	if extraBytes <= 0 && extraPacks <= 0 {
+	needsRoom := func() bool { return extraBytes > 0 || extraPacks > 0 }
+	if !needsRoom() {
 		return nil
 	}
 
@@ -238,14 +307,16 @@ func (k *keeper) victims() (victims []bucket.Object) {
 		return 1
 	}
 
-	queues, usage := map[label][]*pack{}, map[label]int64{}
+	queues := map[label][]*pack{}
+	usage := map[label]int64{}
 	for _, p := range k.evictionOrder() {
 		queues[p.tenant] = append(queues[p.tenant], p)
 		usage[p.tenant] += cost(p)
 	}
 
-	tenants, stuck := slices.Collect(maps.Keys(usage)), k.stuckObjects()
-	for (extraBytes > 0 || extraPacks > 0) && len(tenants) > 0 && len(victims) < maxDeletesPerPoll {
+	tenants := slices.Collect(maps.Keys(usage)) // those that may still have a victim
+	stuck := k.stuckObjects()
+	for needsRoom() && len(tenants) > 0 {
 		largest := slices.MaxFunc(tenants, func(a, b label) int { return cmp.Compare(usage[a], usage[b]) })
 		if len(queues[largest]) == 0 {
 			tenants = slices.DeleteFunc(tenants, func(t label) bool { return t == largest })
@@ -254,15 +325,28 @@ func (k *keeper) victims() (victims []bucket.Object) {
 
 		p := queues[largest][0]
 		queues[largest] = queues[largest][1:]
-		isSpared := extraBytes <= electionBytes && extraPacks <= 0 && p.used.After(usedBefore)
-		if isSpared || !k.holds.tryEvict(p) {
+
+		// The room for the uploads of earlier terms is only a precaution, and is not worth a recent pack.
+		isOnlyForElection := extraBytes <= electionBytes && extraPacks <= 0
+		if isOnlyForElection && p.used.After(usedBefore) {
 			continue
 		}
+		isEvicted := k.holds.tryEvict(p)
+		if !isEvicted {
+			continue // a grant holds it
+		}
+
 		usage[largest] -= cost(p)
 		name := p.name()
 		victims = append(victims, bucket.Object{Name: name, Bytes: p.bytes})
+		if len(victims) == maxDeletesPerPoll {
+			break
+		}
+
+		// A delete that has failed before is tried again, but other packs must provide the room.
 		if _, isStuck := stuck[name]; !isStuck {
-			extraBytes, extraPacks = extraBytes-p.bytes, extraPacks-1
+			extraBytes -= p.bytes
+			extraPacks--
 		}
 	}
 	return victims
@@ -284,7 +368,7 @@ func (k *keeper) evictionOrder() []*pack {
 
 	// A pack is useless without those before it, so the packs behind a gap go first.
 	var usable, behindGap []*pack
-	isReachable := map[ids.BlockKey]bool{{}: true}
+	isReachable := map[ids.BlockKey]bool{{}: true} // the first pack of a chain follows the zero key
 	for _, p := range packs {
 		if isReachable[p.previous] {
 			isReachable[p.anchor] = true
@@ -302,7 +386,8 @@ func (k *keeper) evictionOrder() []*pack {
 // observeLeader tells the keeper this node's role, and reports whether it is the leader.
 func (s *Store) observeLeader(now time.Time) bool {
 	leader, known := s.leader()
-	l, nodes := leadership{isLeader: known && leader == s.node.ID}, 1
+	l := leadership{isLeader: known && leader == s.node.ID}
+	nodes := 1
 	if node := s.node.Cluster.Node(); node != nil {
 		l.term = node.Directory().Term()
 		node.Directory().Read(func(state *dirstate.State) { nodes = len(state.Nodes()) })
@@ -312,6 +397,9 @@ func (s *Store) observeLeader(now time.Time) bool {
 }
 
 // ReservePack implements the PeerService method. s may be nil.
+//
+// Any request may report the packs that its node has used. Beyond that, it asks for holds if it lists
+// any, for the admission of an upload if it names a pack, and otherwise for the epoch.
 func (s *Store) ReservePack(
 	ctx context.Context,
 	req *kvtierv1.ReservePackRequest,
@@ -339,16 +427,23 @@ func (s *Store) ReservePack(
 		return nil, errNotReady
 	}
 	id, ok := parsePackName(req.GetName())
-	if !ok || id.epoch != epoch || len(req.GetNode()) != len(ids.NodeID{}) || int64(req.GetBytes()) <= 0 {
+	isOfEpoch := ok && id.epoch == epoch
+	isWellFormed := len(req.GetNode()) == len(ids.NodeID{}) && int64(req.GetBytes()) > 0
+	if !isOfEpoch || !isWellFormed {
 		return nil, fmt.Errorf("not a pack of epoch %d: %w", epoch, paging.ErrInvalid)
 	}
 
 	// The account is only valid while this node has been the leader without a break.
 	s.observeLeader(now)
-	r := reservation{id, ids.NodeID(req.GetNode()), int64(req.GetBytes()), now.Add(reservationTTL), req.GetUrgent()}
-	resp := s.keeper.reserve(r)
+	resp := s.keeper.reserve(reservation{
+		id:       id,
+		node:     ids.NodeID(req.GetNode()),
+		bytes:    int64(req.GetBytes()),
+		expires:  now.Add(reservationTTL),
+		isUrgent: req.GetUrgent(),
+	})
 	if resp.GetFull() {
-		s.Wake()
+		s.Wake() // only a poll can make room
 	}
 	return resp, nil
 }

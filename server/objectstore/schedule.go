@@ -41,6 +41,8 @@ const (
 func (s *Store) uploadLoop(ctx context.Context) {
 	defer close(s.uploader.stopped)
 	h := s.node.Hierarchy
+
+	// Which blocks the store lacks is known only once it is listed, and the disks have loaded.
 	isLoading := func(d tier.DiskStatus) bool { return d.State == storage.Loading }
 	for !s.isUsable() || slices.ContainsFunc(h.Disks(), isLoading) {
 		if !s.uploader.pause(ctx, min(joinPollInterval, s.cfg.PollInterval)) {
@@ -52,7 +54,8 @@ func (s *Store) uploadLoop(ctx context.Context) {
 	}
 
 	// A full store has probably evicted the blocks that it lacks. They would only displace better ones.
-	if s.usedBytes.Load() < s.cfg.BudgetBytes/4*3 && s.index.len() < s.cfg.MaxPacks/4*3 {
+	hasAmpleRoom := s.usedBytes.Load() < s.cfg.BudgetBytes/4*3 && s.index.len() < s.cfg.MaxPacks/4*3
+	if hasAmpleRoom {
 		h.Uploads().QueueAllUploads()
 	}
 
@@ -76,6 +79,8 @@ func (s *Store) uploadLoop(ctx context.Context) {
 				workers.Go(func() { s.tenantLoop(ctx, tenant, signal) })
 			}
 		}
+
+		// Wake every tenant, because one without new blocks may have retries that are due.
 		for _, signal := range signals {
 			select {
 			case signal <- struct{}{}:
@@ -155,7 +160,10 @@ func (s *Store) flushBacklog(ctx context.Context, tenant string, retries *retryL
 		retries.makeAllDue()
 		s.uploadBacklog(ctx, tenant, retries)
 		isDone := retries.blocks == 0 && !s.hasNewGrants(tenant)
-		if isDone || attempt == flushAttempts || !sleep(ctx, min(retryDelay, s.cfg.PollInterval)) {
+		if isDone || attempt == flushAttempts {
+			return
+		}
+		if !sleep(ctx, min(retryDelay, s.cfg.PollInterval)) {
 			return
 		}
 	}
@@ -164,24 +172,32 @@ func (s *Store) flushBacklog(ctx context.Context, tenant string, retries *retryL
 // uploadBacklog alternates between a tenant's retries and its new blocks, so that neither can hold up the other.
 // Granted blocks precede both.
 func (s *Store) uploadBacklog(ctx context.Context, tenant string, retries *retryList) {
-	for hasMore := true; hasMore && ctx.Err() == nil && s.isUsable(); {
+	for ctx.Err() == nil && s.isUsable() {
 		if hasMoreGrants := s.uploadGrants(ctx, tenant); hasMoreGrants {
 			continue
 		}
 
 		again := retries.takeDue(time.Now())
 		s.uploader.takenBlocks.Add(-int64(len(again.blocks)))
-		isFailing := s.uploadBatch(ctx, tenant, again, retries)
+		retryFailed := s.uploadBatch(ctx, tenant, again, retries)
 
 		// During an outage, the blocks that do not fit wait in the tiers.
 		var fresh batch
 		if retries.blocks < maxRetryBlocks {
 			fresh.blocks = s.node.Hierarchy.Uploads().TakeUploads(tenant, takeBlocks)
 		}
-		isFailing = s.uploadBatch(ctx, tenant, fresh, retries) || isFailing
+		freshFailed := s.uploadBatch(ctx, tenant, fresh, retries)
 
-		hasMore = len(again.blocks) > 0 || len(fresh.blocks) == takeBlocks
-		if isFailing && !s.uploader.pause(ctx, s.cfg.PollInterval) {
+		// A failing store answers quickly, so without a pause this loop would flood it with requests.
+		if retryFailed || freshFailed {
+			isRunning := s.uploader.pause(ctx, s.cfg.PollInterval)
+			if !isRunning {
+				return
+			}
+		}
+
+		mayHaveMore := len(again.blocks) > 0 || len(fresh.blocks) == takeBlocks
+		if !mayHaveMore {
 			return
 		}
 	}
@@ -190,19 +206,24 @@ func (s *Store) uploadBacklog(ctx context.Context, tenant string, retries *retry
 // uploadBatch uploads a batch, and adds what remains to retries. It reports whether the store seems to fail.
 func (s *Store) uploadBatch(ctx context.Context, tenant string, b batch, retries *retryList) (isFailing bool) {
 	u := &s.uploader
-	if len(b.blocks) == 0 || u.rounds.Acquire(ctx, 1) != nil {
+	if len(b.blocks) == 0 {
+		return false
+	}
+	if err := u.rounds.Acquire(ctx, 1); err != nil {
 		return false
 	}
 	defer u.rounds.Release(1)
 	u.takenBlocks.Add(int64(len(b.blocks)))
 	defer u.takenBlocks.Add(-int64(len(b.blocks)))
 
+	// A block is useless without its prefix, so the packs include the ancestors that the store lacks.
 	set := s.withAncestors(b.blocks, s.isStored)
 	drafts, used := s.cutPacks(set, nil /* victims */)
 	drafts = slices.DeleteFunc(drafts, func(d *draft) bool { return d.canWait })
 	if b.tries > 0 {
 		// The ancestors have had their turn. Those that the store lacks have failed too, or were evicted.
-		drafts, used = draftsWith(drafts, b.blocks), nil
+		drafts = draftsWith(drafts, b.blocks)
+		used = nil // a retry is not another use
 		for _, id := range b.blocks {
 			if _, isLocal := set[id]; !isLocal {
 				u.skippedBlocks.Add(1)
@@ -216,14 +237,17 @@ func (s *Store) uploadBatch(ctx context.Context, tenant string, b batch, retries
 	}
 
 	// An idle node has no other upload whose success would show that the store works.
-	if !b.isBad && b.tries+1 >= triesBeforeProbe && slices.ContainsFunc(drafts, (*draft).mayBeBad) {
+	isCauseUnknown := !b.isBad && b.tries+1 >= triesBeforeProbe
+	if isCauseUnknown && slices.ContainsFunc(drafts, (*draft).mayBeBad) {
 		b.isBad = s.takesProbe(ctx)
 	}
 
-	uploaded, before := s.uploadedBytes.Load(), retries.blocks
+	uploaded := s.uploadedBytes.Load()
+	before := retries.blocks
 	skipped, cause := retries.add(b, drafts, uploaded, time.Now())
 	u.takenBlocks.Add(int64(retries.blocks - before))
-	if u.skippedBlocks.Add(int64(skipped)); skipped > 0 && u.mayWarn() {
+	u.skippedBlocks.Add(int64(skipped))
+	if skipped > 0 && u.mayWarn() {
 		s.cfg.Logger.Warn("gave up uploading blocks to the object store until their next use",
 			"tenant", tenant, "blocks", skipped, "error", cause)
 	}
@@ -233,7 +257,8 @@ func (s *Store) uploadBatch(ctx context.Context, tenant string, b batch, retries
 		s.cfg.Logger.Warn("the object store is failing", "url", s.cfg.URL, "error", problem)
 	}
 	isStored := func(d *draft) bool { return d.err == nil }
-	return problem != nil && len(drafts) > 0 && !slices.ContainsFunc(drafts, isStored)
+	allFailed := len(drafts) > 0 && !slices.ContainsFunc(drafts, isStored)
+	return problem != nil && allFailed
 }
 
 // draftsWith keeps the drafts that have any of blocks.
@@ -284,6 +309,12 @@ func (l *retryList) makeAllDue() {
 
 // add schedules the drafts of a batch that were not stored. uploaded counts the bytes that the node has
 // uploaded so far. It returns how many blocks it has given up instead, and one reason.
+//
+// Each draft goes into one of three new batches, by the cause of its failure:
+//
+//   - untried: the uploads stopped before it. It is due again at once.
+//   - failed: the store may be down. It is retried with a backoff, for as long as the outage lasts.
+//   - rejected: the fault lies with the pack. It gets a strike, and is given up at maxStrikes.
 func (l *retryList) add(from batch, drafts []*draft, uploaded int64, now time.Time) (skipped int, cause error) {
 	untried := batch{tries: max(from.tries, 1), strikes: from.strikes}
 	failed := batch{tries: from.tries + 1, strikes: from.strikes, uploaded: uploaded}
@@ -293,7 +324,11 @@ func (l *retryList) add(from batch, drafts []*draft, uploaded int64, now time.Ti
 
 	// An outage may last for any time. But if later packs get through, the fault lies with those that fail.
 	// bucket.ErrObject alone is no proof, because a store may refuse every object in the same way.
-	rejected.isBad = from.isBad || (from.err != nil && uploaded > from.uploaded)
+	othersGotThrough := from.err != nil && uploaded > from.uploaded
+	wereBad := from.isBad || othersGotThrough
+	rejected.isBad = wereBad
+	untried.isBad = wereBad
+
 	lastStored := -1
 	for i, d := range drafts {
 		if d.err == nil {
@@ -301,29 +336,43 @@ func (l *retryList) add(from batch, drafts []*draft, uploaded int64, now time.Ti
 		}
 	}
 
-	wereBad := rejected.isBad
 	for i, d := range drafts {
-		to, hasRoom := &rejected, l.blocks < maxRetryBlocks/2 // so that these never hold up new blocks
-		switch {
-		case d.err == nil:
+		if d.err == nil {
 			continue
-		case concernsOnePack(d.err):
-		case errors.Is(d.err, errUntried):
-			to, hasRoom, untried.isBad = &untried, true, wereBad
-		case errors.Is(d.err, bucket.ErrThrottled) && !wereBad:
-			to, hasRoom, failed.err = &failed, true, d.err
-		case wereBad || i < lastStored || (errors.Is(d.err, bucket.ErrObject) && lastStored >= 0):
-			rejected.isBad = true
-		default:
-			to, hasRoom, failed.err = &failed, true, d.err
 		}
 
-		if hasRoom && to.strikes < maxStrikes && !errors.Is(d.err, errTooLarge) {
-			to.blocks = append(to.blocks, d.blocks()...)
-			l.blocks += len(d.hashes)
-		} else if !errors.Is(d.err, errDuplicate) {
-			skipped, cause = skipped+len(d.hashes), d.err
+		isOvertaken := i < lastStored
+		isSingledOut := errors.Is(d.err, bucket.ErrObject) && lastStored >= 0
+		isThrottled := errors.Is(d.err, bucket.ErrThrottled) // which can happen to any pack
+		looksBad := (isOvertaken || isSingledOut) && !isThrottled
+
+		var to *batch
+		switch {
+		case concernsOnePack(d.err):
+			to = &rejected
+		case errors.Is(d.err, errUntried):
+			to = &untried
+		case wereBad, looksBad:
+			to = &rejected
+			rejected.isBad = true
+		default:
+			to = &failed
+			failed.err = d.err
 		}
+
+		// A full list stops the uploads of new blocks, so rejected packs may fill only half of it.
+		lacksRoom := to == &rejected && l.blocks >= maxRetryBlocks/2
+		isHopeless := to.strikes >= maxStrikes || errors.Is(d.err, errTooLarge)
+		if lacksRoom || isHopeless {
+			// Giving up a duplicate loses nothing, since another node uploads it.
+			if !errors.Is(d.err, errDuplicate) {
+				skipped += len(d.hashes)
+				cause = d.err
+			}
+			continue
+		}
+		to.blocks = append(to.blocks, d.blocks()...)
+		l.blocks += len(d.hashes)
 	}
 
 	for _, b := range []batch{untried, failed, rejected} {
