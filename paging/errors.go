@@ -23,6 +23,9 @@ var (
 	ErrUnknownNamespace = errors.New("unknown namespace")
 	// ErrBadLayout means that the layout is invalid or unsupported.
 	ErrBadLayout = errors.New("bad layout")
+	// ErrRefused means that a peer cannot take a namespace's blocks, or must not get them, so that a
+	// retry does not help. It occurs only between nodes.
+	ErrRefused = errors.New("refused")
 	// ErrInvalid means that an argument is invalid.
 	ErrInvalid = errors.New("invalid argument")
 	// ErrUnknownAttachment means that the attachment does not exist or has ended.

@@ -101,7 +101,7 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 		"another rank": {read(tier.FetchRequest{SkipHitStats: true}), ""},
 		"peer's read":  {func(c *testCache) { c.serveToPeer(hashes) }, ""},
 		"peer's offer": {func(c *testCache) {
-			if c.promises(hashes[:1], tier.PromiseOptions{Offered: true}) {
+			if c.promises(hashes[:1], tier.OfferDuplicate, true /* winsTie */) {
 				c.t.Error("the node promised to keep a borrowed block")
 			}
 		}, ""},

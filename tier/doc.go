@@ -14,7 +14,8 @@
 // A block's rank (rank.go) orders it for every eviction and every save. Low-value blocks are evicted
 // before all others (lowvalue.go). In a cluster, so are cold duplicates and the blocks that were
 // spilled to a peer (pool.go), and the copies that engines have read from one (borrow.go).
-// One state says whether this node or a peer is responsible for a block (ownership.go).
+// One state says whether this node or a peer is responsible for a block (ownership.go), and offers
+// pass that responsibility on (offer.go).
 // Partial blocks of recurrent models stay in RAM, and are low-value once superseded (partial.go).
 // Blocks that another engine is about to read go last (handover.go).
 // Blocks that have been granted a lifetime are not evicted from the last level at all (grants.go).

@@ -47,7 +47,7 @@ func (peer *fakePeer) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash)
 
 // AskToKeep implements tier.Peers.
 func (peer *fakePeer) AskToKeep(_ context.Context, o tier.Offer) (hashes []paging.BlockHash) {
-	kept, _ := peer.Cluster().PromiseToKeep(&o, tier.PromiseOptions{})
+	kept, _ := peer.Cluster().PromiseToKeep(&o, false /* winsTie */)
 	for i := range kept {
 		if kept[i] {
 			hashes = append(hashes, o.Blocks[i].Hash)

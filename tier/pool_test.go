@@ -41,9 +41,11 @@ func (cache *testCache) offerOf(hashes []paging.BlockHash, horizon time.Duration
 }
 
 // promises reports whether the cache promises a peer to keep all of a prompt.
-func (cache *testCache) promises(hashes []paging.BlockHash, takeBack tier.PromiseOptions) bool {
+func (cache *testCache) promises(hashes []paging.BlockHash, kind tier.OfferKind, winsTie bool) bool {
 	cache.t.Helper()
-	kept, err := cache.Cluster().PromiseToKeep(cache.offerOf(hashes, time.Hour), takeBack)
+	o := cache.offerOf(hashes, time.Hour)
+	o.Kind = kind
+	kept, err := cache.Cluster().PromiseToKeep(o, winsTie)
 	if err != nil {
 		cache.t.Fatal(err)
 	}
@@ -81,7 +83,7 @@ func TestDuplicateIsEvictedFirst(t *testing.T) {
 		"hit":      func(c *testCache) { c.fetchPrefixLen(duplicate) },
 		"priority": func(c *testCache) { c.retain(duplicate, paging.Retention{Priority: 10}, tier.RetainReplace) },
 		"drain":    func(c *testCache) { _ = c.Cluster().Keep(c.nsID, duplicate) },
-		"spill":    func(c *testCache) { c.promises(duplicate, tier.PromiseOptions{Outgoing: true}) },
+		"spill":    func(c *testCache) { c.promises(duplicate, tier.OfferSpill, false /* winsTie */) },
 	} {
 		for _, beforeAnswer := range []bool{true, false} {
 			withFullDisk(t, func(t *testing.T, cache *testCache) {
@@ -201,25 +203,6 @@ func TestHandoverIsNotGivenUp(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestNoPromiseForBlocksThatAreGivenUp(t *testing.T) {
-	withFullDisk(t, func(t *testing.T, cache *testCache) {
-		prompt := promptHashes(4, 8)
-		if !cache.promises(prompt, tier.PromiseOptions{}) || cache.promises(promptHashes(9, 8), tier.PromiseOptions{}) {
-			t.Error("want a promise for the stored prompt only")
-		}
-
-		blocks := cache.coldBlocksOf(prompt)
-		cache.Cluster().BeginOffer(blocks)
-		if cache.promises(prompt, tier.PromiseOptions{}) {
-			t.Error("promised to keep blocks that are on offer")
-		}
-		cache.Cluster().EndOffer(blocks, true /* kept */)
-		if cache.promises(prompt, tier.PromiseOptions{Offered: true}) {
-			t.Error("promised to keep outgoing blocks")
-		}
-	})
 }
 
 func TestAdmitsSpill(t *testing.T) {

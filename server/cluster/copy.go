@@ -165,10 +165,10 @@ func (n *Node) sendBatch(
 	start := time.Now()
 	resp, err := n.Peer(opts.To).PullBlocks(ctx, req)
 	if err != nil {
-		return 0, nil, fmt.Errorf("copy %d blocks to node %s: %w", len(blocks), opts.To.Short(), err)
+		return 0, nil, fmt.Errorf("copy %d blocks to node %s: %w", len(blocks), opts.To.Short(), decodeRefusal(err))
 	}
 	if err := n.refusalSince(laxPeer{opts.To, ns.Tenant}, start); err != nil {
-		return 0, nil, fmt.Errorf("%w: %w", err, paging.ErrBadLayout) // like any namespace that the peer cannot take
+		return 0, nil, err
 	}
 	if len(resp.GetReasons()) != len(blocks) {
 		return 0, nil, resultCountError(opts.To, len(resp.GetReasons()), len(blocks))

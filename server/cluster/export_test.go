@@ -4,8 +4,10 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
@@ -40,4 +42,10 @@ func (n *Node) Rescan() { n.claims.rescan() }
 func (n *Node) LoseChanges(keys ...ids.BlockKey) {
 	n.claims.eachKey(slices.Values(keys), func(k ids.BlockKey) { n.claims.putScannedLocked(runs.Block{Key: k}) })
 	n.claims.lost.Store(true)
+}
+
+// WrapPeerService restarts the node's RPC server, with a wrapper around its handlers.
+func (n *Node) WrapPeerService(wrap func(kvtierv1.PeerServiceServer) kvtierv1.PeerServiceServer) {
+	n.rpcServer.Close()
+	n.rpcServer = peer.Serve(n.mux, wrap(peerService{PeerServiceServer: n.cfg.PeerService, node: n}))
 }

@@ -18,13 +18,14 @@ type laxPeer struct {
 	tenant string
 }
 
-// refusalSince returns an error if a peer was refused a tenant's pages at the given time or later.
+// refusalSince returns paging.ErrRefused if a peer was refused a tenant's pages at the given time or later.
 func (n *Node) refusalSince(p laxPeer, since time.Time) error {
 	if at, ok := n.laxPeers.Load(p); !ok || at.(time.Time).Before(since) {
 		return nil
 	}
-	return fmt.Errorf("peer %s gets no pages of tenant %q, because its max-age or ram-only setting is less strict; "+
+	reason := fmt.Sprintf("peer %s gets no pages of tenant %q, because its max-age or ram-only setting is less strict; "+
 		"use the same on all nodes", n.Directory().NodeName(p.node), p.tenant)
+	return refusalError(reason)
 }
 
 // LaxPeers describes the peers that were recently refused pages, one line each.

@@ -261,7 +261,7 @@ func (s peerService) pullBlocks(
 }
 
 // registerNamespace decodes a namespace and registers it, so that this node can store its blocks. It returns
-// paging.ErrBadLayout if the node refuses the namespace.
+// paging.ErrRefused if the tenant has too many namespaces.
 func (s peerService) registerNamespace(encoded []byte) (*tier.Hierarchy, *paging.Namespace, error) {
 	h := s.node.tier.Load()
 	if h == nil {
@@ -273,7 +273,7 @@ func (s peerService) registerNamespace(encoded []byte) (*tier.Hierarchy, *paging
 	}
 	if _, err = h.RegisterNamespace(ns); errors.Is(err, paging.ErrOverQuota) {
 		// Unlike a lack of space for pages, this lasts, and is the tenant's own doing.
-		err = fmt.Errorf("%w: tenant %q has used up its share of namespaces", paging.ErrBadLayout, ns.Tenant)
+		err = refusalError(fmt.Sprintf("tenant %q has used up its share of namespaces", ns.Tenant))
 	}
 	return h, ns, err
 }

@@ -28,7 +28,7 @@ type Block struct {
 }
 
 // MissingParts sets missing[i] to the parts of blocks[i] that a peer does not hold. It also
-// registers the namespace there, and returns paging.ErrBadLayout if the peer refuses it.
+// registers the namespace there, and returns paging.ErrRefused if the peer refuses it.
 func (n *Node) MissingParts(
 	ctx context.Context,
 	node ids.NodeID,
@@ -73,7 +73,7 @@ func (n *Node) queryMissing(
 
 		resp, err := n.Peer(node).GetMissingParts(ctx, req)
 		if err != nil {
-			return fmt.Errorf("query missing blocks on node %s: %w", node.Short(), err)
+			return fmt.Errorf("query missing blocks on node %s: %w", node.Short(), decodeRefusal(err))
 		}
 		sets, err := paging.DecodePartSets(resp.GetParts(), len(chunk))
 		if err != nil {

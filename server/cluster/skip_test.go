@@ -123,16 +123,7 @@ func TestSaveStoresDespiteAClaim(t *testing.T) {
 			_, err := p.holder.Tiers.Drop(p.NamespaceID, p.req.Hashes)
 			p.check(err)
 		},
-		"draining holder": func(p *heldPrompt) {
-			_, err := p.saver.Cluster.Directory().Propose(p.T.Context(), &kvtierv1.DirectoryCommand{
-				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-					Node:        p.holder.ID[:],
-					Incarnation: uint64(p.holder.Incarnation),
-					State:       kvtierv1.NodeState_NODE_STATE_DRAINING,
-				}},
-			})
-			p.check(err)
-		},
+		"draining holder": func(p *heldPrompt) { p.markDraining(p.holder) },
 		"failed load": func(p *heldPrompt) {
 			p.Net.SetDelay(p.holder.Index, p.saver.Index, 50*time.Millisecond)
 			p.saver.fetch(tier.FetchRequest{Namespace: p.NamespaceID, Hashes: p.req.Hashes}, 10*time.Millisecond)
@@ -234,5 +225,20 @@ func TestScatteredNodesSpillEarly(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// markDraining cordons a node, without moving anything.
+func (tc *testCluster) markDraining(node *testNode) {
+	tc.T.Helper()
+	_, err := tc.Leader().Cluster.Directory().Propose(tc.T.Context(), &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
+			Node:        node.ID[:],
+			Incarnation: uint64(node.Incarnation),
+			State:       kvtierv1.NodeState_NODE_STATE_DRAINING,
+		}},
+	})
+	if err != nil {
+		tc.T.Fatal(err)
 	}
 }

@@ -228,7 +228,7 @@ func (m *migrator) findMissingIn(
 	})
 
 	if err := m.cluster.MissingParts(ctx, to, ns, missing.blocks, missing.parts); err != nil {
-		if self, _ := m.nodeRecord(m.cfg.Self); !self.Cordoned() || !errors.Is(err, paging.ErrBadLayout) {
+		if self, _ := m.nodeRecord(m.cfg.Self); !self.Cordoned() || !errors.Is(err, paging.ErrRefused) {
 			return missing, err
 		}
 

@@ -135,8 +135,9 @@ func (bl *backlog) floorCause(b *unreplicatedBlock) kvtierv1.LeftCause {
 	return 0
 }
 
-// scan calls f with every ordinary block that has not moved. A peer may have evicted a copy, restarted or begun a
-// drain of its own, so scan asks each for those that it has taken. It reports whether the directory lists all of them.
+// scan calls f with every ordinary or low-value block that has not moved. A peer may have evicted a copy, restarted
+// or begun a drain of its own, so scan asks each for those that it has taken. It reports whether the directory lists
+// all of them.
 func (bl *backlog) scan(
 	ctx context.Context,
 	finder *replicaFinder,
