@@ -95,6 +95,23 @@ func TestAdmitDrainComparesWorth(t *testing.T) {
 			prepare:  func(c *testCache) { c.fetchPrefixLen(residentPrompt(0)) },
 			admitted: 40, victimIdle: 6 * time.Second, evicted: map[int]int{1: 32, 2: 8},
 		},
+		"the policy prefers a recent victim": {
+			prepare: func(c *testCache) {
+				for id := range residentPrompts {
+					c.fetchPrefixLen(residentPrompt(id))
+				}
+				time.Sleep(time.Minute)
+
+				// A partial block saves the least per byte. Make room for it, so that it evicts nothing.
+				_, err := c.Drop(c.nsID, residentPrompt(7)[31:])
+				c.noError(err)
+				partial := promptHashes(9, 1)
+				copy(partial[0][24:], "\x00partial")
+				c.putPrefix(partial)
+			},
+			idle:     time.Second,
+			admitted: 40, victimIdle: time.Minute, evicted: map[int]int{0: 31, 1: 9},
+		},
 		"low-value blocks yield to colder ones": {
 			prepare: func(c *testCache) { c.lowerChain(residentPrompt(7)) }, idle: time.Hour,
 			admitted: 32, victimIdle: 8 * time.Second, evicted: map[int]int{7: 32},
@@ -248,6 +265,56 @@ func TestAdmitDrainCountsMemoryThatTheArenaWouldRecall(t *testing.T) {
 		if want := int(hog.Metrics().Blocks / 2); admitted != want || err != nil {
 			t.Errorf("got %d blocks, %v; want %d, which is half of the other tenant's", admitted, err, want)
 		}
+
+		hog.noError(hog.SetQuotas(map[string]tier.Quota{ns.Tenant: {}, "new": {RAMBytes: 2 * mib}}))
+		admitted, _, err = newcomer.Cluster().AdmitDrain(newcomer.drainOfferOf(256, time.Hour, 0))
+		if admitted > 32 || err != nil {
+			t.Errorf("with a quota of 32 blocks: got %d blocks, %v", admitted, err)
+		}
+	})
+}
+
+// The disks' policy takes the older prompt's last block on disk for its end.
+func TestAdmitDrainSparesAChainThatContinuesInRAM(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache := openCache(t, singlePartNamespace(4096), mib, tier.Config{}, tiertest.NewMap(16*4096))
+		older, newer := promptHashes(0, 1), promptHashes(1, 15)
+		cache.putAndDemote(older)
+
+		// A low-value block is not written back.
+		child := promptHashesFrom(0, 1, 1)
+		cache.write.Parent = older[0]
+		cache.put(child, 1, allParts, tier.CommitOptions{})
+		cache.lowerChain(child)
+		cache.write.Parent = paging.BlockHash{}
+
+		time.Sleep(time.Minute)
+		cache.putDurable(newer)
+		time.Sleep(time.Minute)
+
+		admitted, _, err := cache.Cluster().AdmitDrain(cache.drainOfferOf(1, 0, 0))
+		cache.noError(err)
+		if isSpared := cache.isOnDisk(older); admitted != 1 || !isSpared {
+			t.Errorf("got %d blocks, want 1; the older prompt was spared: %v", admitted, isSpared)
+		}
+	})
+}
+
+// Recovered blocks enter the policy only on demand while another disk is still loading.
+func TestAdmitDrainEvictsRecoveredBlocks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const diskBytes = 16 * 4096
+		disk := tiertest.NewMap(diskBytes)
+		cache := openCache(t, singlePartNamespace(4096), mib, tier.Config{}, disk)
+		cache.putDurable(promptHashes(0, 16))
+		cache.noError(cache.Close(t.Context()))
+		disk.Close()
+
+		cfg := tier.Config{Disks: []tier.Disk{{BudgetBytes: diskBytes}, {BudgetBytes: diskBytes}}}
+		cache = openCache(t, cache.ns, mib, cfg, disk.Reopen())
+		if admitted, _, err := cache.Cluster().AdmitDrain(cache.drainOfferOf(8, 0, 1)); admitted != 8 || err != nil {
+			t.Errorf("got %d blocks, %v; want 8", admitted, err)
+		}
 	})
 }
 
@@ -262,8 +329,8 @@ func TestPromiseDependsOnTheKindOfOffer(t *testing.T) {
 
 		withoutPages, spill, drain bool // whether it promises
 	}{
-		"owned":                    {hashes: stored, withoutPages: true, spill: true, drain: true},
-		"absent":                   {hashes: fresh},
+		"owned":  {hashes: stored, withoutPages: true, spill: true, drain: true},
+		"absent": {hashes: fresh},
 		"queued for the disk": {
 			hashes: fresh, prepare: func(c *testCache) { c.putPrefix(fresh) },
 			withoutPages: true, spill: true, drain: true,
