@@ -23,8 +23,12 @@ func (n *Node) refusalSince(p laxPeer, since time.Time) error {
 	if at, ok := n.laxPeers.Load(p); !ok || at.(time.Time).Before(since) {
 		return nil
 	}
-	reason := fmt.Sprintf("peer %s gets no pages of tenant %q, because its max-age or ram-only setting is less strict; "+
-		"use the same on all nodes", n.Directory().NodeName(p.node), p.tenant)
+	reason := fmt.Sprintf(
+		"peer %s gets no pages of tenant %q, because its max-age or ram-only setting is less strict; "+
+			"use the same on all nodes",
+		n.Directory().NodeName(p.node),
+		p.tenant,
+	)
 	return refusalError(reason)
 }
 

@@ -138,7 +138,10 @@ func decodeMillis(ms uint64) time.Duration {
 
 // splitByPromise divides offered blocks by the receiver's answer. An answer that refuses the whole
 // offer has no entries.
-func splitByPromise(blocks []tier.OfferedBlock, resp *kvtierv1.OfferBlocksResponse) (kept, declined []tier.OfferedBlock) {
+func splitByPromise(
+	blocks []tier.OfferedBlock,
+	resp *kvtierv1.OfferBlocksResponse,
+) (kept, declined []tier.OfferedBlock) {
 	promises := resp.GetKept()
 	for i, b := range blocks {
 		isPromised := i < len(promises) && promises[i]
