@@ -36,8 +36,8 @@ const (
 // runCommand runs an operator's command against the third node, which stays up throughout, and
 // decodes its JSON output.
 func (s *sessionScenario) runCommand(ctx context.Context, command string, output any) error {
-	args := append(strings.Fields(command)[1:], "--output", "json")
-	stdout, err := s.Daemons[2].RunCommand(ctx, args...)
+	words := strings.Fields(command + " --output json")
+	stdout, err := s.Daemons[2].RunCommand(ctx, words[1:]...)
 	if err == nil {
 		err = json.Unmarshal(stdout, output)
 	}
