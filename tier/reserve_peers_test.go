@@ -152,14 +152,8 @@ func TestWhichBlocksASaveLeavesToAPeer(t *testing.T) {
 			test.prepare(save)
 			offered, written := save.run()
 			if !slices.Equal(offered, test.offered) || !slices.Equal(written, test.written) {
-				t.Errorf(
-					"%s: offered %v and wrote %v, want %v and %v",
-					name,
-					offered,
-					written,
-					test.offered,
-					test.written,
-				)
+				t.Errorf("%s: offered %v and wrote %v, want %v and %v",
+					name, offered, written, test.offered, test.written)
 			}
 		})
 	}

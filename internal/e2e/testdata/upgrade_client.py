@@ -61,7 +61,8 @@ def verify(client: kvtier.Client, ns: kvtier.Namespace, blocks: list[bytes]) -> 
 
 
 def main(socket: str, name: str, other_name: str) -> None:
-    client = kvtier.Client(socket)
+    # The setup is not retried, and on a busy machine a node can be silent for longer than the default of 48 ms.
+    client = kvtier.Client(socket, stall_timeout=5)
     ns = client.register(LAYOUT)
     session = kvtier.Session(client, name, ns)
 
