@@ -21,6 +21,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
@@ -185,7 +186,7 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 			heldBytes = max(heldBytes, liveMemoryBytes()-before)
 		}
 		t.Logf("%s: %.1f MiB", attack.name, float64(heldBytes)/(1<<20))
-		if heldBytes > 32<<20 && !raceEnabled {
+		if heldBytes > 32<<20 && !check.Race {
 			t.Errorf("%s: anonymous callers hold %d MiB", attack.name, heldBytes>>20)
 		}
 

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
@@ -14,7 +15,7 @@ import (
 
 // A cache hit takes a constant number of allocations and copies no page data.
 func TestHitPathAllocations(t *testing.T) {
-	if raceEnabled {
+	if check.Race {
 		t.Skip("the race detector changes allocation counts")
 	}
 

@@ -98,12 +98,11 @@ func blockHashes(from, n int) []paging.BlockHash {
 // reader can verify them.
 func fillPage(dst []byte, hash paging.BlockHash, part int) {
 	seed := binary.LittleEndian.Uint64(hash[:]) + uint64(part)*7919
-	for i := range dst {
-		if i%8 == 0 {
-			seed = seed*6364136223846793005 + 1442695040888963407
-		}
-		dst[i] = byte(seed >> (8 * (i % 8)))
+	for ; len(dst) >= 8; dst = dst[8:] {
+		seed = seed*6364136223846793005 + 1442695040888963407
+		binary.LittleEndian.PutUint64(dst, seed)
 	}
+	copy(dst, binary.LittleEndian.AppendUint64(nil, ^seed))
 }
 
 // expectedPage returns the n bytes that fillPage writes for one part of a block.

@@ -102,7 +102,7 @@ func BenchmarkLookup64(b *testing.B) {
 
 // A RAM hit makes a constant number of allocations and copies no page data.
 func TestHitPathAllocations(t *testing.T) {
-	if check.Enabled {
+	if check.Race {
 		t.Skip("the race detector changes allocation counts")
 	}
 

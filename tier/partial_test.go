@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -93,6 +94,7 @@ func hybridPrefill(t *testing.T, conversations int, withPartial bool) (ratio flo
 }
 
 func TestPartialBlocksDoNotHarmAFullCache(t *testing.T) {
+	testutil.SkipIfShort(t)
 	for _, conversations := range []int{48, 96, 128} {
 		t.Run(fmt.Sprint(conversations), func(t *testing.T) {
 			with, without := hybridPrefill(t, conversations, true), hybridPrefill(t, conversations, false)

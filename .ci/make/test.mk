@@ -10,10 +10,20 @@ PYTESTFLAGS ?=
 WITH_STUB   := KVTIER_CUDA_STUB=$(CURDIR)/$(CUDA_STUB)
 WITH_DAEMON := KVTIER_BIN=$(CURDIR)/bin/kvtier
 GO_TEST     := $(GO) test -vet=off
-PYTEST      := $(WITH_STUB) $(WITH_DAEMON) $(PYENV)/bin/python -m pytest client/python $(PYTESTFLAGS)
+PYTEST      := $(WITH_STUB) $(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= \
+	$(PYENV)/bin/python -m pytest client/python $(PYTESTFLAGS)
+
+# The tag "invariants" turns assertions on, so most packages are compiled again after "make build", and compiling
+# takes longer than their tests. It is 40% faster without inlining and debug information. Packages with hot loops or
+# allocation budgets keep inlining. The last matching pattern applies.
+NOT_INLINED  := bench/... cmd/... internal/capacity internal/demo internal/harness/... server/...
+INLINED      := client/... tier/... server/attach server/api/rpc \
+	$(addprefix server/cluster/,directory/state runs transport)
+FAST_COMPILE := $(NOT_INLINED:%=-gcflags='./%=-dwarf=false -l') $(INLINED:%=-gcflags=./%=-dwarf=false)
 
 test-go: $(STUB_IF_AMD64)
-	$(WITH_STUB) $(GO_TEST) -short -parallel 8 $(TESTFLAGS) $(PKGS)
+	@echo go test -tags invariants -short $(PKGS)
+	@$(WITH_STUB) $(GO_TEST) -tags invariants $(FAST_COMPILE) -short -parallel 8 $(TESTFLAGS) $(PKGS)
 
 test-python: build $(PYENV)/ready
 	$(PYTEST) -m "not e2e"

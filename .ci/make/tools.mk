@@ -36,10 +36,11 @@ $(CUDA_STUB): $(wildcard gpu/cuda/testdata/stub/* gpu/cuda/kernels/*.cu gpu/cuda
 
 PYTHON_PINS := client/python/requirements-dev.txt
 
+# Compiling every module would take most of the time, so the tests compile and cache those that they import.
 # The second installation may download nothing, so it fails if the pins do not cover pyproject.toml.
 $(PYENV)/ready: client/python/pyproject.toml $(PYTHON_PINS)
 	$(PYTHON) -m venv $(PYENV)
-	$(PYENV)/$(PIP_INSTALL) --no-deps -r $(PYTHON_PINS)
+	$(PYENV)/$(PIP_INSTALL) --no-deps --no-compile -r $(PYTHON_PINS)
 	$(PYENV)/$(PIP_INSTALL) --no-index --no-build-isolation -e 'client/python[dev]'
 	touch $@
 

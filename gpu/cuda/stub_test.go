@@ -121,6 +121,12 @@ func stubReset() { invoke(stub.reset) }
 func openStub(t *testing.T) *Device {
 	t.Helper()
 	stubReset()
+	return openConfiguredStub(t)
+}
+
+// openConfiguredStub is like openStub, but keeps the stub's current settings.
+func openConfiguredStub(t *testing.T) *Device {
+	t.Helper()
 	t.Cleanup(func() { checkLeaks(t) })
 	d, err := Open(Config{Library: stub.path})
 	if err != nil {
@@ -143,6 +149,13 @@ func checkLeaks(t *testing.T) {
 // kernel.
 func openStubForSuite(t *testing.T) gpu.Device {
 	t.Helper()
+	if strings.HasSuffix(t.Name(), "/OutOfMemory") {
+		// That test allocates several times the device's size, and the stub writes to every byte.
+		stubReset()
+		stubSet("memory", 64<<20)
+		return openConfiguredStub(t)
+	}
+
 	d := openStub(t)
 	if strings.HasSuffix(t.Name(), "/Attention") {
 		t.Cleanup(func() { checkAllDecodeKernelsRan(t) })

@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"go.uber.org/goleak"
+
+	"github.com/kvtier/kvtier/internal/check"
 )
 
 // buildDir holds the daemon if the tests had to build it.
@@ -60,7 +62,7 @@ var buildDaemon = sync.OnceValues(func() (_ string, err error) {
 	}
 
 	args := []string{"build", "-o", buildDir}
-	if raceEnabled {
+	if check.Race {
 		args = append(args, "-race", "-tags", "pebblegozstd")
 	}
 	out, err := exec.Command("go", append(args, "github.com/kvtier/kvtier/cmd/...")...).CombinedOutput()

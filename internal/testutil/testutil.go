@@ -2,9 +2,12 @@
 package testutil
 
 import (
+	"flag"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"runtime"
+	"runtime/debug"
 	"strconv"
 	"testing"
 	"time"
@@ -55,6 +58,18 @@ func SkipIfShort(t testing.TB) {
 	t.Helper()
 	if testing.Short() {
 		t.Skip("skipped with -short")
+	}
+}
+
+// TuneForFakeTime saves CPU time under -short in a package that simulates clusters. Call it from TestMain.
+//
+// Goroutines in fake time mostly wake each other in turn, so further threads only spin, and their messages are
+// short-lived garbage. The long run keeps all threads, to find the bugs that need them.
+func TuneForFakeTime() {
+	flag.Parse()
+	if testing.Short() {
+		runtime.GOMAXPROCS(1)
+		debug.SetGCPercent(300)
 	}
 }
 

@@ -17,13 +17,17 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	testutil.TuneForFakeTime()
+	goleak.VerifyTestMain(m)
+}
 
 const pageBytes = clustertest.PageBytes
 

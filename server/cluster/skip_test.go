@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
@@ -188,6 +189,7 @@ func TestPromiseAfterASkippedSave(t *testing.T) {
 // Two full nodes hold pieces of conversations, and one gets twice the other's writes. That is within the usual margin
 // for spills, yet without disks they should evict at about the same age.
 func TestScatteredNodesSpillEarly(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	for name, test := range map[string]struct {
 		diskMiB                int64

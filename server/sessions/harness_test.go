@@ -21,6 +21,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
+	testutil.TuneForFakeTime()
 	if testutil.IsChild() { // the test may leak an abandoned Store
 		os.Exit(m.Run())
 	}

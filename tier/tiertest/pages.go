@@ -59,9 +59,9 @@ func PageDescriptor(ns paging.NamespaceID, n uint64, b []byte) storage.Page {
 // FillPage writes the contents of test page n: a pseudo-random 4 KiB block, repeated with a
 // distinct prefix each time.
 func FillPage(b []byte, ns paging.NamespaceID, n uint64) {
-	rng := rand.New(rand.NewPCG(n, binary.LittleEndian.Uint64(ns[:])))
+	rng := rand.NewPCG(n, binary.LittleEndian.Uint64(ns[:]))
 	var block [4096]byte
-	for i := 0; i < len(block); i += 8 {
+	for i := 0; i < min(len(b), len(block)); i += 8 {
 		binary.LittleEndian.PutUint64(block[i:], rng.Uint64())
 	}
 	for i := uint64(0); len(b) > 0; i++ {

@@ -8,6 +8,8 @@ run the startup checks, then show that each entry exists in the class under whic
 from __future__ import annotations
 
 import ast
+import functools
+import gc
 import os
 import re
 from collections.abc import Iterator
@@ -91,6 +93,7 @@ def is_adapter(module: str) -> bool:
     return module.startswith(tuple(f"kvtier.{engine}" for engine in ENGINES))
 
 
+@functools.cache
 def reachable(module: str) -> set[str]:
     """Return a module and the adapters' modules that it imports, directly or not."""
     imported = {name for name in imported_modules(MODULES[module]) if is_adapter(name)}
@@ -149,6 +152,11 @@ def is_engine_class(tree: ast.Module, base: ast.expr) -> bool:
     return ast.unparse(base).partition(".")[0] in names
 
 
+@functools.cache
+def used_names(result: Any, module: str, source: str) -> set[str]:
+    return {*untyped_attributes(result, module), *named_in_other_ways(source)}
+
+
 def unlisted(result: Any, adapter: str, changed: dict[str, str]) -> set[str]:
     """Return "module: name" for everything that an adapter uses and its tables lack."""
     roots, tables = ADAPTERS[adapter]
@@ -156,8 +164,7 @@ def unlisted(result: Any, adapter: str, changed: dict[str, str]) -> set[str]:
     found = set()
     for module in set().union(*(reachable(f"kvtier.{root}") for root in roots)):
         source = changed.get(module) or MODULES[module].read_text()
-        used = {*untyped_attributes(result, module), *named_in_other_ways(source)}
-        found |= {f"{module}: {name}" for name in used - listed}
+        found |= {f"{module}: {name}" for name in used_names(result, module, source) - listed}
     return found
 
 
@@ -174,7 +181,17 @@ CHANGED = {"kvtier.vllm.compat": MODULES["kvtier.vllm.compat"].read_text() + PLA
 
 @pytest.fixture(scope="module")
 def result() -> Any:
-    return analyze(CHANGED)
+    # mypy leaves millions of objects, which would make every later collection take seconds. It also changes
+    # the thresholds.
+    thresholds = gc.get_threshold()
+    gc.collect()
+    gc.disable()
+    try:
+        return analyze(CHANGED)
+    finally:
+        gc.freeze()
+        gc.set_threshold(*thresholds)
+        gc.enable()
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)

@@ -278,7 +278,7 @@ func TestLargestCluster(t *testing.T) {
 	testutil.SkipIfShort(t)
 	synctest.Test(t, func(t *testing.T) {
 		size := 64
-		if check.Enabled { // under the race detector a node costs ten times as much
+		if check.Race { // under the race detector a node costs ten times as much
 			size = 16
 		}
 

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
@@ -17,7 +18,7 @@ import (
 
 // The source writes page bytes without an allocation.
 func TestSendingPagesAllocatesNothing(t *testing.T) {
-	if raceEnabled {
+	if check.Race {
 		t.Skip("meaningful only without the race detector")
 	}
 
@@ -48,7 +49,7 @@ func TestSendingPagesAllocatesNothing(t *testing.T) {
 
 // Pages pass through no heap buffers, and allocations grow only slightly with the page count.
 func TestFetchAllocations(t *testing.T) {
-	if raceEnabled {
+	if check.Race {
 		t.Skip("meaningful only without the race detector")
 	}
 

@@ -110,7 +110,7 @@ func TestGolden(t *testing.T) {
 		fullTrace.Capacity[c] = byPolicy
 	}
 
-	if check.Enabled {
+	if check.Race {
 		fullTrace.Capacity = nil
 	}
 

@@ -18,7 +18,7 @@ func TestDefaultOnPublicTraces(t *testing.T) {
 	} {
 		tr := loadTrace(t, file)
 		for capacity, want := range want {
-			if check.Enabled && capacity != 2000 {
+			if check.Race && capacity != 2000 {
 				continue // race builds are slow
 			}
 			t.Run(fmt.Sprint(file, "/", capacity), func(t *testing.T) {

@@ -47,7 +47,7 @@ var fittedWorkloads = []struct {
 // of the public trace.
 func TestWorkloadHitRates(t *testing.T) {
 	testutil.SkipIfShort(t)
-	if check.Enabled {
+	if check.Race {
 		t.Skip("race builds are too slow")
 	}
 

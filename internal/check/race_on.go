@@ -1,0 +1,6 @@
+//go:build race
+
+package check
+
+// Race reports whether the race detector is compiled in, which slows code down and adds allocations.
+const Race = true
