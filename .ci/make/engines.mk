@@ -59,20 +59,29 @@ WHEEL_ENV := VLLM_TARGET_DEVICE=cpu CUDA_VISIBLE_DEVICES= TRITON_INTERPRET=1 $(W
 
 # These test the official wheel in the environment $1, and print its version.
 wheel-pytest = $(WHEEL_ENV) $1/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
-test-wheel-in = $(wheel-pytest) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py) && \
+test-wheel-in = $(wheel-pytest) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py \
+	engine_vllm_stalls.py) && \
 	$(wheel-pytest) client/python/tests/engine_vllm_triton.py
 vllm-version-in = $1/bin/python -c 'import importlib.metadata as m; print(m.version("vllm"))'
 
 test-engine-pinned: build $(CUDA_STUB) $(PINNED)/ready ## Test the vLLM adapters with the newest supported release
 	$(call test-wheel-in,$(PINNED))
+	$(call wheel-pytest,$(PINNED)) client/python/tests/engine_vllm_hybrid_model.py
 
 test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest release, if it is not the pinned one
 	$(call install-vllm,$(LATEST),--upgrade-package vllm vllm)
 	if [ "$$($(call vllm-version-in,$(LATEST)))" = $(PINNED_VLLM) ]; then echo "$(PINNED_VLLM) is the newest"; \
 		else $(call test-wheel-in,$(LATEST)); fi
 
-test-vllm-releases: $(PYENV)/ready ## Compare the source of the vLLM releases that share pages
-	$(PYENV)/bin/python -m pytest $(PYTESTFLAGS) client/python/tests/engine_vllm_releases.py
+test-vllm-releases: build $(PINNED)/ready ## Check each supported vLLM release's page formats and scheduler
+	$(call wheel-pytest,$(PINNED)) client/python/tests/engine_vllm_releases.py
+
+# One seed, or a range. Each takes about two seconds.
+SEEDS ?= 0-29
+
+test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads and batching, and random traffic from SEEDS
+	KVTIER_SEEDS=$(SEEDS) $(call wheel-pytest,$(PINNED)) -rfx \
+		$(addprefix client/python/tests/engine_vllm_,stalls.py shared_loads.py batching.py random.py)
 
 # These run the CUDA build of PyTorch on a recording CUDA runtime, which must be loaded first.
 test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, and their waits for the device

@@ -22,7 +22,6 @@ from test_session_tracker import find_session, migrate_session, start_two_nodes
 
 import kvtier
 from kvtier._integration import blocks
-from kvtier._integration.loader import Loader
 from kvtier._integration.saver import Saver
 from kvtier.vllm import layout, partial, release
 from kvtier.vllm.saves import SavePlanner
@@ -93,26 +92,6 @@ def test_each_turn_hits_the_previous_prompt(hybrid: Start, nodes: Nodes, case: s
         engine.drain()
         assert all(engine.first_computed[r.request_id] >= end for r, end in zip(previous, ends, strict=True))
     assert engine.metric("failed_loads") == 0
-
-
-@pytest.mark.parametrize(("gpu_blocks", "recurrent_groups"), [(16, 1), (18, 2)])
-def test_loads_leave_room_for_copies_of_their_states(
-    hybrid: Start, node: Node, gpu_blocks: int, recurrent_groups: int
-) -> None:
-    model = [*[Layer("mamba")] * recurrent_groups, Layer("mla", 32)]
-    engine = hybrid(node, model, engine={"num_gpu_blocks_override": gpu_blocks, "max_model_len": 420})
-    prompts = [prompt(110, seed) for seed in range(6)]
-    for tokens in prompts:
-        engine.run(tokens)
-    engine.clear_vllm_cache()
-
-    # Each repeated prompt needs a copy of its loaded states, and vLLM cannot preempt a request that has not run.
-    with pause_calls(Loader, "_run"):
-        requests = [engine.add(tokens) for tokens in prompts]
-        tracked = engine.connector_scheduler._requests.values()
-        engine.step_until(lambda: any(t.match and t.match.prefix for t in tracked))  # until vLLM refuses a load
-    engine.drain()
-    assert [engine.first_computed[request.request_id] for request in requests] == [108] * len(prompts)
 
 
 @pytest.mark.parametrize(("dcp", "unit", "hit"), [(1, None, 160), (1, UNIT, 160), (2, None, 128), (2, UNIT, 128)])

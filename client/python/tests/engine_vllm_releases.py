@@ -1,6 +1,7 @@
-"""The evidence for SHARED_FORMATS: the listed vLLM releases have the same code for hashing and for writing KV.
+"""Checks each supported vLLM release, from its source on PyPI.
 
-It downloads each release's source from PyPI, and needs no engine.
+The releases in SHARED_FORMATS must have the same code for hashing and for writing KV. And each release's scheduler must
+behave as the rules for stalls and shared loads expect. It is pure Python, so it runs in the pinned environment.
 """
 
 from __future__ import annotations
@@ -9,14 +10,18 @@ import ast
 import functools
 import html
 import re
+import subprocess
 import sys
 import tarfile
 import urllib.parse
 import urllib.request
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+
+from kvtier._integration.releases import VLLM
 
 with mock.patch.dict(sys.modules, vllm=SimpleNamespace()):
     from kvtier.vllm.release import SHARED_FORMATS
@@ -62,8 +67,8 @@ CHANGED = "vllm/model_executor/models/qwen3.py:Qwen3Attention.forward"  # in 0.3
 
 @functools.cache
 def sources(release: tuple[int, int]) -> dict[str, str]:
-    """Return the files that the evidence names, from the first version of a release."""
-    wanted = {item.partition(":")[0] for items in (COMMON, [CHANGED], *EVIDENCE.values()) for item in items}
+    """Return the Python package and the other files that the evidence names, from the first version of a release."""
+    wanted = {item.partition(":")[0] for items in EVIDENCE.values() for item in items}
     with urllib.request.urlopen(INDEX, timeout=180) as response:
         link = re.search(r'href="([^"]*vllm-{}\.{}\.0\.tar\.gz)'.format(*release), response.read().decode())
     assert link is not None, f"vLLM {release} has no source distribution"
@@ -75,7 +80,7 @@ def sources(release: tuple[int, int]) -> dict[str, str]:
         return {
             path: archive.extractfile(member).read().decode()
             for member in archive
-            if (path := member.name.partition("/")[2]) in wanted
+            if (path := member.name.partition("/")[2]) in wanted or re.fullmatch(r"vllm/[\w/]+\.py", path)
         }
 
 
@@ -113,3 +118,15 @@ def test_listed_releases_have_the_same_code(releases: tuple[tuple[int, int], ...
 
 def test_changed_code_is_noticed() -> None:
     assert definition((0, 34), CHANGED) != definition((0, 35), CHANGED)
+
+
+@pytest.mark.parametrize("minor", range(VLLM.oldest[1], VLLM.newest[1] + 1))
+def test_scheduler_ends_stalls_and_shares_loads(tmp_path: Path, minor: int) -> None:
+    for path, text in sources((0, minor)).items():
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(text)
+
+    # The working directory comes first on the path, so this release hides the installed one.
+    program = f"import sys, pytest, vllm; assert vllm.__version__ == '0.{minor}.0'; sys.exit(pytest.main())"
+    tests = [Path(__file__).with_name(name) for name in ("engine_vllm_stalls.py", "engine_vllm_shared_loads.py")]
+    subprocess.run([sys.executable, "-c", program, "--tb=short", *tests], cwd=tmp_path, check=True, timeout=1800)

@@ -35,7 +35,7 @@ from kvtier._integration.loader import Loader
 from kvtier._integration.saver import Saver
 from kvtier._transport.connection import Connection
 from kvtier.lease import LeaseState
-from kvtier.vllm import matcher
+from kvtier.vllm import matcher, release
 
 Start = Callable[..., SimulatedEngine]
 
@@ -150,53 +150,6 @@ def test_latent_attention_is_stored_once_for_all_ranks(start: Start, node: Node)
     (part,) = engine.connector_scheduler.link.layout.parts
     assert part.ranks == (0, 1, 2, 3)
     assert engine.metric("saved_bytes") == 10 * part.page_bytes
-
-
-@pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
-@pytest.mark.parametrize(
-    ("model", "mode"),
-    [("full", "copy"), ("full", "in_place"), ("full+window", "in_place"), ("full+mamba", "copy"), ("full", "device")],
-)
-def test_random_traffic(
-    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, model: str, mode: str, overlap: bool
-) -> None:
-    """In a small cache, no wrong page is read and no lease leaks despite preemptions, aborts and failures."""
-    if mode == "device":
-        monkeypatch.setattr(blocks, "new_copier", blocks.DeviceCopier)
-    engine = start(
-        node,
-        MODELS[model],
-        overlap=overlap,
-        engine={"num_gpu_blocks_override": 24, "max_model_len": 352},
-        load_mode=mode.replace("device", "copy"),
-        max_borrowed_bytes=12 * PAGE_BYTES,
-    )
-    engine.run(*(prompt(170, seed) for seed in range(3)))
-    assert engine.run(prompt(170)) == [160]
-
-    # Fail the loads of every seventh request.
-    real = Loader._fetch
-
-    def lease_or_fail(self: Loader, load: Any, *args: Any, **kwargs: Any) -> Any:
-        return real(self, load, *args, **kwargs) if int(load.job.request) % 7 else raise_unavailable()
-
-    monkeypatch.setattr(Loader, "_fetch", lease_or_fail)
-
-    rng = random.Random(1)
-    client, ns, _ = stored_chain(engine)
-    for i in range(40):
-        request = engine.add(prompt(rng.randrange(33, 250), i % 3) + prompt(rng.randrange(30), i), rng.randrange(1, 60))
-        for _ in range(rng.randrange(6)):
-            engine.step()
-            assert engine.metric("borrowed_blocks") <= engine.connector_scheduler._virtual_blocks.capacity
-        if i % 5 == 0:
-            engine.core.abort_requests([request.request_id])
-        if i % 9 == 0:
-            client.drop(ns, request.block_hashes[-1:])
-
-    engine.drain()
-    assert engine.metric("borrowed_blocks") == 0
-    eventually("all leases to end", lambda: lease_count(node) == 0)
 
 
 def test_failed_load_does_not_block_loaded_requests(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -787,6 +740,22 @@ def test_backlog_is_intact_after_preemptions(
     for length in (161, 289, 385) if model != "full+mamba" else (385,):
         hits = reader.run(*(list(request.all_token_ids)[:length] for request in requests), new=1)
         assert hits == [length - 1] * 3 or model == "full+mamba"
+
+
+@pytest.mark.parametrize("model", ["full", "full+window", "full+mamba"])
+def test_replies_can_be_left_unsaved_except_for_sessions(start: Start, node: Node, model: str) -> None:
+    def next_hit(engine: SimulatedEngine, seed: int, **fields: Any) -> int:
+        request = engine.add(prompt(100, seed), new=100, params={"kvtier": fields})
+        engine.drain()
+        return engine.run([*request.all_token_ids, 1])[0]
+
+    by_default = next_hit(start(node, MODELS[model]), 0)
+    assert by_default == (96 if model == "full+mamba" and release.current() < (0, 35) else 192)
+
+    engine = start(node, MODELS[model], save_replies=False)
+    assert next_hit(engine, 1) == 96
+    assert next_hit(engine, 2, priority=50) == 96
+    assert next_hit(engine, 3, session="chat") == by_default
 
 
 def test_request_that_began_before_a_purge_saves_nothing_after_it(start: Start, node: Node) -> None:

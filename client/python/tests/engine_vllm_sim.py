@@ -63,6 +63,9 @@ class Layer:
     head_size: int = 8
     is_draft: bool = False  # as with EAGLE and MTP, a token's entry depends on the next token too
     extra: tuple[tuple[str, Any], ...] = ()  # further fields of its spec
+    window: int = WINDOW
+    drafts: int = 0  # a recurrent layer keeps one more state for each draft token
+    checkpoint: int = 0  # a recurrent layer can export a state at multiples of this, inside a prefill's step
 
     def config(self, kv_heads: int) -> Any:
         """Return what an attention layer of this kind reports to vLLM."""
@@ -73,31 +76,38 @@ class Layer:
         indexer = latent | {"head_size": 132, "dtype": torch.uint8, "cache_role": specs.SparseCacheRole.INDEXER}
         state = {"block_size": BLOCK, "shapes": ((3, 50), (500,)), "dtypes": (torch.float32,) * 2}
         state["page_size_padded"] = 4096
+        extra_states = {
+            "num_speculative_blocks": self.drafts,
+            "num_prefill_checkpoint_blocks": int(self.checkpoint > 0),
+            "prefill_checkpoint_alignment": self.checkpoint or None,
+        }
         if not hasattr(managers.FullAttentionManager, "layer_config"):
             return {
                 "full": specs.FullAttentionSpec(**shape),
                 "mla": specs.MLAAttentionSpec(**latent),
                 "indexer": specs.MLAAttentionSpec(**indexer),
-                "window": specs.SlidingWindowSpec(**shape, sliding_window=WINDOW),
+                "window": specs.SlidingWindowSpec(**shape, sliding_window=self.window),
                 "chunked": specs.ChunkedLocalAttentionSpec(**shape, attention_chunk_size=CHUNK),
-                "mamba": specs.MambaSpec(**state, mamba_cache_mode="align"),
+                "mamba": specs.MambaSpec(**state, **extra_states, mamba_cache_mode="align"),
             }[self.kind]
 
         spec = specs.AttentionSpec(**shape)
         if self.kind == "dflash":
-            return managers.DFlashSlidingWindowManager.layer_config(spec, sliding_window=WINDOW)
+            return managers.DFlashSlidingWindowManager.layer_config(spec, sliding_window=self.window)
         return {
             "full": managers.FullAttentionManager.layer_config(spec),
             "mla": managers.FullAttentionManager.layer_config(specs.MLAAttentionSpec(**latent)),
             "indexer": managers.FullAttentionManager.layer_config(specs.MLAAttentionSpec(**indexer)),
-            "window": managers.SlidingWindowManager.layer_config(spec, sliding_window=WINDOW),
+            "window": managers.SlidingWindowManager.layer_config(spec, sliding_window=self.window),
             "chunked": managers.ChunkedLocalAttentionManager.layer_config(spec, attention_chunk_size=CHUNK),
-            "mamba": managers.MambaManager.layer_config(specs.MambaSpec(**state), enable_prefix_caching=True),
+            "mamba": managers.MambaManager.layer_config(
+                specs.MambaSpec(**state), enable_prefix_caching=True, **extra_states
+            ),
         }[self.kind]
 
     def first_read(self, position: int) -> int:
         """Return the first token whose entry is needed to compute the given one."""
-        first = {"window": position - WINDOW + 1, "chunked": position // CHUNK * CHUNK, "mamba": position - 1}
+        first = {"window": position - self.window + 1, "chunked": position // CHUNK * CHUNK, "mamba": position - 1}
         return max(first.get(self.kind, 0), 0)
 
 
@@ -257,6 +267,15 @@ class SimulatedWorker(_Weights):
             name: backend.get_builder_cls()(vllm_config=self.config, layer_names=[name]) for name in self.layers
         }
 
+        if self.config.kv_transfer_config is None:
+            self.caches = allocate_kv_cache(cache, torch.device("cpu"), KVCacheLayout[cache.kv_cache_layout])
+            self.hooks = kv_connector.NO_OP_KV_CONNECTOR
+        else:
+            self._connect(cache)
+        self.placements = {name: self._place(name, spec) for group in self.groups for name, spec in group.specs.items()}
+
+    def _connect(self, cache: Any) -> None:
+        """Create the connector, and allocate the KV cache as it requires."""
         with set_current_vllm_config(self.config):
             self.connector = KVConnectorFactory.create_connector(self.config, KVConnectorRole.WORKER, cache)
             with self.connector.get_mem_pool_context() or contextlib.nullcontext():
@@ -269,7 +288,6 @@ class SimulatedWorker(_Weights):
             takes_cache = "kv_cache_config" in inspect.signature(kv_connector.ActiveKVConnector).parameters
             arguments = (cache, self.caches, None) if takes_cache else (self.caches,)
             self.hooks = kv_connector.ActiveKVConnector(self.config, *arguments)
-        self.placements = {name: self._place(name, spec) for group in self.groups for name, spec in group.specs.items()}
 
     def _place(self, name: str, spec: Any) -> tuple[np.ndarray, np.ndarray, int]:
         """Return the model's heads and a block's tokens that this rank holds, and the tokens of a whole block."""
@@ -330,8 +348,8 @@ class SimulatedWorker(_Weights):
                 table[0 if is_resumed else len(table) :] = ids
 
         # Like vLLM's runner, overwrite new blocks before the connector sees the step.
-        for cache in self.caches.values():
-            cache[step.new_block_ids_to_zero or []] = 0
+        for cache in self.caches.values() if step.new_block_ids_to_zero else ():
+            cache[step.new_block_ids_to_zero] = 0
         for (source, target), cache in itertools.product(step.kv_cache_block_copies or (), self.caches.values()):
             cache[target] = cache[source]
         self.hooks.pre_forward(step)
@@ -339,10 +357,7 @@ class SimulatedWorker(_Weights):
         self.model.scratch += 1
         for lora in filter(None, (self.sequences[name].lora for name in names)):
             self.add_lora(lora)
-        drafts = step.scheduled_spec_decode_tokens
-        sampled = [
-            self._compute(self.sequences[name], step.num_scheduled_tokens[name], drafts.get(name, ())) for name in names
-        ]
+        sampled = [self._forward(step, name) for name in names]
         self._decoding = [name for name, tokens in zip(names, sampled, strict=True) if tokens]
 
         # The output's fields differ between vLLM releases.
@@ -365,6 +380,11 @@ class SimulatedWorker(_Weights):
             token = self.sequences[name].digests[-1] % 500
             drafts.append([token + token % 2, 500])
         return DraftTokenIds(self._decoding, drafts)
+
+    def _forward(self, step: Any, name: str) -> list[int]:
+        """Run one request's part of a step, and return its sampled tokens."""
+        drafts = step.scheduled_spec_decode_tokens.get(name, ())
+        return self._compute(self.sequences[name], step.num_scheduled_tokens[name], drafts)
 
     def _compute(self, sequence: _Sequence, tokens: int, drafts: Sequence[int]) -> list[int]:
         """Run all layers over the next tokens. Returns the sampled tokens, or none during a partial prefill."""
@@ -416,7 +436,7 @@ class SimulatedWorker(_Weights):
         entries = self.builders[name].build(table).block_table[0].tolist()
         first_read = layer.first_read(computed)
         if layer.kind == "dflash":  # it reads only after the last known token
-            first_read = max(len(digests) - WINDOW + 1, 0)
+            first_read = max(len(digests) - layer.window + 1, 0)
         for index, slots, values in split_by_block(first_read, computed):
             block = self.modules[name].impl.forward(None, None, None, None, cache, entries[index])
             if not np.array_equal(block[:, slots], values):
@@ -463,7 +483,7 @@ class _SimulatedExecutor(Executor):
 
     def execute_model(self, step: Any, non_block: bool = False) -> Any:
         outputs = [worker.execute(worker.receive(step), self._prompts) for worker in self._workers]
-        output = self.kv_output_aggregator.aggregate(outputs)
+        output = self.kv_output_aggregator.aggregate(outputs) if self.kv_output_aggregator else outputs[0]
         if step.total_num_scheduled_tokens:
             self._unsampled.append(output)
             output = None

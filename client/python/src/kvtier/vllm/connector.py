@@ -129,6 +129,10 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         if num_external_tokens:
             for tier, tokens in self.scheduler.hit_tiers(request).items():
                 sources[_HIT_SOURCES.get(tier, CacheHitSource.HOST)] += tokens
+
+            # The rest are attention pages that vLLM had itself. It requires a source for each accepted token.
+            if (reused := num_external_tokens - sources.total()) > 0:
+                sources[CacheHitSource.DEVICE] = reused
         return dict(sources)
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepPlan:

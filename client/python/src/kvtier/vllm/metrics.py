@@ -22,6 +22,8 @@ _CAUSES = {cpu_copy_gauge(cause): cause for cause in Cause}
 COUNTERS = {
     "hit_tokens": "Prompt tokens loaded from kvtier.",
     "loads": "Prefixes loaded from kvtier.",
+    "shared_loads": "Requests that waited for another request's load, to share its blocks.",
+    "stalls": "Loads that were undone or withdrawn, because queued requests blocked each other in vLLM's KV cache.",
     "wait_seconds": "Time that requests waited for kvtier to fetch and load their prefixes.",
     "copied_bytes": "Bytes copied into vLLM's KV cache by loads.",
     "device_copied_bytes": "The part of copied_bytes that came from the node's HBM tier.",

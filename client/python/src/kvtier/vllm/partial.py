@@ -8,7 +8,7 @@ length, because a state is valid at one position only. See docs/design/vllm-conn
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import blake3
 
@@ -40,24 +40,6 @@ def obstacle(
         "--prefix-match-unit is not set below the block size": not manager.coordinator.enable_partial_hash_hits,
     }
     return next((reason for reason, applies in obstacles.items() if applies), "")
-
-
-def reserve_blocks_for_copies(manager: KVCacheManager, groups: Sequence[Group]) -> None:
-    """Make vLLM's KVCacheManager admit a load only if a block per recurrent group stays free.
-
-    A hit can end at the prompt's own last hash boundary, as after a preemption or a retry. vLLM then copies the
-    loaded states before the request's first step, but it has reserved no blocks for that. It cannot preempt a request
-    that has not run, so once such requests held all blocks, the engine would hang. One spare set is enough for all
-    of them, because a request that has run either finishes or is preempted.
-    """
-    allocate_slots, spare_blocks = manager.allocate_slots, sum(group.recurrent for group in groups)
-
-    def allocate(*args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("delay_cache_blocks"):
-            kwargs["reserved_blocks"] += spare_blocks
-        return allocate_slots(*args, **kwargs)
-
-    manager.allocate_slots = allocate
 
 
 def leaf_hash(block_hash: bytes, tokens: int) -> bytes:

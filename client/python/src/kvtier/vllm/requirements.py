@@ -108,7 +108,7 @@ _CONNECTOR: Requirements = {
         *("get_block_ids_with_load_errors", "unregister_kv_caches>=0.33"),
     ),
     f"{_BASE}:SupportsHMA": ("request_finished_all_groups",),
-    "vllm.v1.metrics.cache_hit_source:CacheHitSource": ("HOST", "DISK", "P2P"),
+    "vllm.v1.metrics.cache_hit_source:CacheHitSource": ("HOST", "DISK", "P2P", "DEVICE"),
     # Configuration.
     "vllm.config:": ("get_current_vllm_config_or_none",),
     "vllm.config:VllmConfig": ("scheduler_config", "compilation_config", "kv_events_config"),
@@ -141,18 +141,28 @@ _CONNECTOR: Requirements = {
     "vllm.v1.request:Request": (
         *("num_tokens", "num_prompt_tokens", "num_computed_tokens", "num_in_flight_tokens"),
         *("num_output_tokens", "num_preemptions", "max_tokens", "all_token_ids", "block_hashes"),
-        *("session_id", "kv_hints", "has_failed_kv_load>=0.36", "sampling_params", "prefill_stats"),
-        "shared_prefix_boundary",
+        *("session_id", "kv_hints", "sampling_params", "prefill_stats"),
+        *("shared_prefix_boundary", "status", "is_finished"),
     ),
+    "vllm.v1.request:RequestStatus": ("WAITING_FOR_REMOTE_KVS", "WAITING_FOR_STREAMING_REQ"),
+    "vllm.v1.core.sched.scheduler:Scheduler": (
+        *("connector", "waiting", "kv_holding_waiting", "has_finished_requests", "_handle_blocked_waiting_request"),
+        *("_inflight_prefills", "_unreserve_parked>=0.34", "_set_kv_fetch_stage", "finished_recving_kv_req_ids"),
+    ),
+    "vllm.v1.core.sched.request_queue:RequestQueue": ("remove_requests", "prepend_request"),
     "vllm.sampling_params:SamplingParams": ("extra_args",),
     "vllm.v1.metrics.stats:PrefillStats": ("set", "num_local_cached_tokens"),
     "vllm.lora.request:LoRARequest": ("adapter_id", "name"),
     "vllm.v1.core.kv_cache_manager:KVCacheManager": (
         *("get_blocks", "block_pool", "allocate_slots", "reset_prefix_cache", "mamba_shared_prefix_checkpoint"),
+        *("free", "enable_caching"),
     ),
+    "vllm.v1.core.kv_cache_coordinator:HybridKVCacheCoordinator": ("find_longest_cache_hit_per_group",),
     "vllm.v1.core.kv_cache_coordinator:KVCacheCoordinator": ("enable_partial_hash_hits",),
     "vllm.v1.core.kv_cache_manager:KVCacheBlocks": ("blocks",),
-    f"{_MANAGERS}:SingleTypeKVCacheManager": ("req_to_blocks", "get_num_skipped_tokens", "remove_skipped_blocks"),
+    f"{_MANAGERS}:SingleTypeKVCacheManager": (
+        *("req_to_blocks", "num_cached_block", "get_num_skipped_tokens", "remove_skipped_blocks"),
+    ),
     "vllm.v1.core.block_pool:BlockPool": ("blocks", "num_gpu_blocks", "touch", "free_blocks", "evict_blocks"),
     "vllm.v1.core.kv_cache_utils:KVCacheBlock": ("block_id", "ref_cnt", "block_hash_num_tokens", "is_null"),
     "vllm.v1.core.kv_cache_utils:": (

@@ -29,6 +29,7 @@ class Settings:
     reshard: bool
     audit: str
     check_nan: bool
+    save_replies: bool
     allow_untested_version: bool
     fail_on_untested_version: bool
     engine_url: str  # empty if the engine does not register for routing
@@ -55,6 +56,7 @@ class Settings:
             reshard=options.choice("reshard", (True, False)),
             audit=options.choice("audit", ("enforce", "report", "off")),
             check_nan=options.choice("check_nan", (True, False)),
+            save_replies=options.choice("save_replies", (True, False)),
             allow_untested_version=options.choice("allow_untested_version", (False, True)),
             fail_on_untested_version=options.choice("fail_on_untested_version", (False, True)),
             engine_url=options.engine_url(),
