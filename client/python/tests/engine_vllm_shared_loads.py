@@ -95,6 +95,7 @@ def test_request_does_not_depend_on_the_load_that_it_awaits(rig: Rig, node: Node
     elif fate == "is aborted":
         engine.core.abort_requests([first.request_id])
     engine.step_until(lambda: all(request.is_finished() for request in others))
+    assert engine.metric("loads") <= 1
     assert finish(engine, *others) == [288] * 3
 
 
@@ -110,3 +111,35 @@ def test_no_request_waits_for_a_small_gain(rig: Rig, node: Node, model: str, slo
     engine.step(8)
     assert request.is_finished()
     assert finish(engine, request) == [len(fast) - 1]
+
+
+@pytest.mark.parametrize(("model", "second_connector"), [("dense", False), ("window", True), ("qwen", False)])
+def test_hits_run_together_without_room_for_a_second_copy(
+    rig: Rig, node: Node, model: str, second_connector: bool
+) -> None:
+    engine = rig.start(node, model, second_connector=second_connector, **LARGE)
+    prompts = [text(100 * BLOCK) + text(100, i) for i in range(1, 7)]
+    engine.store(*prompts, blocks=180)
+    engine.model_steps = 0
+    engine.hits(*(engine.send(prompt, 30) for prompt in prompts))
+    assert engine.model_steps < 40
+
+
+def test_second_connectors_load_gets_blocks_of_its_own(rig: Rig, node: Node) -> None:
+    engine = rig.start(node, "window", second_connector=True)
+    engine.second_connector.is_due = lambda: False
+    running = engine.send(text(330), 50, params={"kvtier": {"store": False}})
+    engine.step(5)
+    engine.second_connector.has_prompts.add(engine.send(text(200) + text(100, 1)).request_id)
+    engine.step(5)
+    (load,) = engine.second_connector.pending.loads
+    in_use = engine.scheduler.kv_cache_manager.get_block_ids(running.request_id)
+    assert set().union(*load.tables) & set().union(*in_use) == {0}  # the null block
+
+
+def test_waiting_requests_delay_no_miss(rig: Rig, node: Node) -> None:
+    engine = rig.start(node, max_num_seqs=8)
+    engine.store(text(300, 0), text(300, 1))
+    *hits, miss = start_loads(engine, *[text(300, 0)] * 8, text(300, 1), text(100, 2))
+    assert miss.is_finished()
+    assert finish(engine, *hits) == [288] * 9

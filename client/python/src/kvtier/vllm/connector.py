@@ -121,6 +121,11 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         tokens = self.scheduler.match_tokens(request, num_computed_tokens)
         return tokens, bool(tokens)
 
+    def get_loaded_kv_cache_group_ids(self, request: Request) -> tuple[int, ...]:
+        """vLLM asks this before it allocates blocks for a load. A MultiConnector asks only the child that will load."""
+        self.scheduler.on_chosen(request)
+        return tuple(super().get_loaded_kv_cache_group_ids(request))
+
     def update_state_after_alloc(self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int) -> None:
         self.scheduler.on_allocated(request, num_external_tokens)
 

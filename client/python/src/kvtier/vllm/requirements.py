@@ -105,7 +105,7 @@ _CONNECTOR: Requirements = {
         *("update_connector_output", "has_pending_block_frees", "has_pending_push_work", "take_events"),
         *("request_finished", "get_mem_pool_context", "register_kv_caches", "start_load_kv", "wait_for_layer_load"),
         *("save_kv_layer", "wait_for_save", "get_transfer_results", "build_connector_worker_meta"),
-        *("get_block_ids_with_load_errors", "unregister_kv_caches>=0.33"),
+        *("get_block_ids_with_load_errors", "unregister_kv_caches>=0.33", "get_loaded_kv_cache_group_ids"),
     ),
     f"{_BASE}:SupportsHMA": ("request_finished_all_groups",),
     "vllm.v1.metrics.cache_hit_source:CacheHitSource": ("HOST", "DISK", "P2P", "DEVICE"),
@@ -155,14 +155,12 @@ _CONNECTOR: Requirements = {
     "vllm.lora.request:LoRARequest": ("adapter_id", "name"),
     "vllm.v1.core.kv_cache_manager:KVCacheManager": (
         *("get_blocks", "block_pool", "allocate_slots", "reset_prefix_cache", "mamba_shared_prefix_checkpoint"),
-        *("free", "enable_caching"),
+        *("free", "enable_caching", "create_kv_cache_blocks"),
     ),
     "vllm.v1.core.kv_cache_coordinator:HybridKVCacheCoordinator": ("find_longest_cache_hit_per_group",),
     "vllm.v1.core.kv_cache_coordinator:KVCacheCoordinator": ("enable_partial_hash_hits",),
     "vllm.v1.core.kv_cache_manager:KVCacheBlocks": ("blocks",),
-    f"{_MANAGERS}:SingleTypeKVCacheManager": (
-        *("req_to_blocks", "num_cached_block", "get_num_skipped_tokens", "remove_skipped_blocks"),
-    ),
+    f"{_MANAGERS}:SingleTypeKVCacheManager": (*("req_to_blocks", "get_num_skipped_tokens", "remove_skipped_blocks"),),
     "vllm.v1.core.block_pool:BlockPool": ("blocks", "num_gpu_blocks", "touch", "free_blocks", "evict_blocks"),
     "vllm.v1.core.kv_cache_utils:KVCacheBlock": ("block_id", "ref_cnt", "block_hash_num_tokens", "is_null"),
     "vllm.v1.core.kv_cache_utils:": (

@@ -17,7 +17,7 @@ from __future__ import annotations
 import bisect
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from vllm.v1.request import RequestStatus
 
@@ -42,17 +42,20 @@ class Hit:
     first: int
     end: int
     in_memory: bool  # none of them is on a disk or a peer
+    has_lifetime: bool = False  # its client was promised the hit, so the load may take longer
 
 
 @dataclass
 class _Wait:
     """A queued request's latest wait."""
 
-    awaited: Request
+    awaited: list[Request]  # whose loads it has waited for; this wait is for the last
     counted_until: float  # monotonic time up to which it is in the metric wait_seconds
     deadline: float  # by then, the request could have computed the shared blocks
     own_pages: int  # of vLLM's blocks, that the request will need beside the shared ones
-    count: int  # of its waits, including this one
+
+    def is_over(self, now: float) -> bool:
+        return now >= self.deadline or not _is_loading(self.awaited[-1])
 
 
 class SharedLoads:
@@ -72,9 +75,10 @@ class SharedLoads:
         """Return whether vLLM should skip a request in this step, instead of starting its load."""
         request_id = hit.request.request_id
         wait = self._waits.get(request_id)
-        if wait is None or not _is_loading(wait.awaited):
-            wait = self._begin_wait(hit, running_loads, now, earlier_waits=wait.count if wait else 0)
-        if wait is None or now >= wait.deadline:
+        if wait is None or wait.is_over(now):
+            # After a failed or overdue load, the first of its waiters starts a new one, and the others wait for that.
+            wait = self._begin_wait(hit, running_loads, now, earlier=wait.awaited if wait else [])
+        if wait is None:
             return False
 
         self._metrics.add("wait_seconds", now - wait.counted_until)
@@ -82,11 +86,12 @@ class SharedLoads:
         self._passed[request_id] = wait
         return True
 
-    def _begin_wait(self, hit: Hit, running_loads: Iterable[Hit], now: float, earlier_waits: int) -> _Wait | None:
+    def _begin_wait(self, hit: Hit, running_loads: Iterable[Hit], now: float, earlier: list[Request]) -> _Wait | None:
         """Choose the load that reaches furthest into a hit, if any is worth waiting for."""
-        if earlier_waits == _MAX_WAITS:
+        if len(earlier) == _MAX_WAITS:
             return None
-        candidates = ((self._shared_end(hit, load), load) for load in running_loads if _is_loading(load.request))
+        loads = (load for load in running_loads if _is_loading(load.request) and load.request not in earlier)
+        candidates = ((self._shared_end(hit, load), load) for load in loads)
         end, load = max(candidates, key=lambda candidate: candidate[0], default=(0, hit))
         if not end:
             return None
@@ -96,10 +101,10 @@ class SharedLoads:
         if end == load.end and not self._is_recurrent:
             load.request.shared_prefix_boundary = max(load.request.shared_prefix_boundary, end * self._block_tokens)
 
-        if not earlier_waits:
+        if not earlier:
             self._metrics.add("shared_loads")
-        timeout = self._prefill.load_timeout((end - hit.first) * self._block_tokens)
-        wait = _Wait(load.request, now, now + timeout, self._own_pages(hit.request, end), earlier_waits + 1)
+        timeout = self._prefill.load_timeout((end - hit.first) * self._block_tokens, hit.has_lifetime)
+        wait = _Wait([*earlier, load.request], now, now + timeout, self._own_pages(hit.request, end))
         self._waits[hit.request.request_id] = wait
         return wait
 
@@ -152,44 +157,47 @@ def _is_loading(request: Request) -> bool:
 
 
 def reuse_cached_pages(
-    manager: KVCacheManager, groups: Sequence[Group], request: Request, first: int, end: int, block_tokens: int
+    manager: KVCacheManager, groups: Sequence[Group], block_tokens: int, request: Request, allocation: dict[str, Any]
 ) -> int:
-    """Replace a load's first attention blocks with those that vLLM has cached, and return where the load now begins.
+    """Turn the start of a load into a hit in vLLM's own cache, as far as that has the attention pages.
 
-    vLLM must have just allocated blocks for the load of [first, end). The load always keeps its windows and states, and
-    the attention pages beside them, so a prompt still hits if vLLM has all of its attention pages. If that load
-    fails, vLLM starts over, as for any model with several groups.
+    The load always keeps its windows and states, and the attention pages beside them, so a prompt still hits if vLLM
+    has all of its attention pages. If that load fails, vLLM starts over, as for any model with several groups.
+
+    Args:
+        allocation: The keyword arguments with which vLLM calls `allocate_slots` for the load. They are changed.
+
+    Returns:
+        The number of blocks by which the load is shorter.
     """
-    full_groups = [group for group in groups if not group.last_blocks]
+    full_groups = [group.index for group in groups if not group.last_blocks]
     is_hybrid = 0 < len(full_groups) < len(groups)  # otherwise vLLM's own hit has covered all that can be shared
     if not is_hybrid or not manager.enable_caching:
-        return first
+        return 0
 
-    # A state belongs to the last page, even if the hit ends inside it.
-    common = alignment(groups)
-    limit = end - max(common, *(group.last_blocks for group in groups))
-    if limit <= first:
-        return first
-
-    coordinator = manager.coordinator
-    cached, cached_tokens = coordinator.find_longest_cache_hit_per_group(request.block_hashes, limit * block_tokens)
-    new_first = min(limit, *(int(cached_tokens[group.index]) // block_tokens for group in full_groups))
-    new_first -= new_first % common
-    if new_first <= first:
-        return first
-
-    # vLLM would cache any block that it has allocated, so the load may skip none of a window.
+    # Stop before the first window or state, both as the node serves it and as vLLM allocates blocks for it.
+    own_tokens = allocation["num_new_computed_tokens"]
+    hit_tokens = own_tokens + allocation["num_external_computed_tokens"]
+    limit = hit_tokens
     for group in groups:
-        table = coordinator.single_type_managers[group.index].req_to_blocks[request.request_id]
-        if group.last_blocks and any(group.block_ids(table, first, new_first)):
-            return first
+        if group.last_blocks:
+            skipped = manager.coordinator.single_type_managers[group.index].get_num_skipped_tokens(hit_tokens)
+            limit = min(limit, skipped, hit_tokens - group.last_blocks * block_tokens)
+    if limit <= own_tokens:
+        return 0
 
-    for group in full_groups:
-        group_manager = coordinator.single_type_managers[group.index]
-        table = group_manager.req_to_blocks[request.request_id]
-        pages = slice(first // group.span, new_first // group.span)
-        manager.block_pool.touch(cached[group.index][pages])
-        manager.block_pool.free_blocks(table[pages])
-        table[pages] = cached[group.index][pages]
-        group_manager.num_cached_block[request.request_id] = pages.stop  # so that vLLM does not cache them again
-    return new_first
+    cached, cached_tokens = manager.coordinator.find_longest_cache_hit_per_group(request.block_hashes, limit)
+    end = min(limit, *(cached_tokens[index] for index in full_groups)) // block_tokens
+    end -= end % alignment(groups)
+    reused = int(end - own_tokens // block_tokens)
+    if reused <= 0:
+        return 0
+
+    tables = list(allocation["new_computed_blocks"].blocks)
+    for group in groups:
+        if not group.last_blocks:
+            tables[group.index] = cached[group.index][: end // group.span]
+    allocation["new_computed_blocks"] = manager.create_kv_cache_blocks(tuple(tables))
+    allocation["num_new_computed_tokens"] += reused * block_tokens
+    allocation["num_external_computed_tokens"] -= reused * block_tokens
+    return reused
