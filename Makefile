@@ -26,14 +26,15 @@ include .ci/make/release.mk
 .DEFAULT_GOAL := build
 .PHONY: build demo test test-race test-e2e test-engines lint fmt docs bench clean help
 
+# Whatever runs targets side by side builds first and sets BUILT, so that none links a binary that another one runs.
 build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is one, and bin/kvtier-bench
-	$(GO) build -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvtier ./cmd/kvtier-bench
+	$(if $(BUILT),@:,$(GO) build -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvtier ./cmd/kvtier-bench)
 
 demo: build ## Show tiers, sharing, migration and failover on three local nodes
 	bin/kvtier demo
 
 test: build ## Run the Go and Python unit tests side by side; test-engines covers code that needs PyTorch
-	@$(MAKE) --no-print-directory --keep-going --jobs=2 --assume-old=build test-go test-python-buffered
+	@$(MAKE) --no-print-directory --keep-going --jobs=2 BUILT=1 test-go test-python-buffered
 
 test-race: $(STUB_IF_AMD64) ## Run the Go unit tests with the race detector and invariant checks
 	$(GO) list $(PKGS) > bin/race-packages

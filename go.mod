@@ -2,6 +2,12 @@ module github.com/kvtier/kvtier
 
 go 1.26.0
 
+// Patterns such as ./... must not walk these, because a suite can delete files there while another one runs.
+ignore (
+	./bin
+	./dist
+)
+
 require (
 	charm.land/bubbletea/v2 v2.4.1
 	github.com/HdrHistogram/hdrhistogram-go v1.4.0

@@ -31,7 +31,7 @@ test-python: build $(PYENV)/ready
 # Prints its output in one piece at the end, so that it does not mix with that of the Go tests.
 .PHONY: test-python-buffered
 test-python-buffered: build
-	@output=$$($(MAKE) --assume-old=build test-python 2>&1); status=$$?; printf '\n%s\n\n' "$$output"; exit $$status
+	@output=$$($(MAKE) test-python 2>&1); status=$$?; printf '\n%s\n\n' "$$output"; exit $$status
 
 # Settings of test-race.
 #

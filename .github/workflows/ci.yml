@@ -19,7 +19,7 @@ jobs:
         with: {persist-credentials: false}
       - id: list
         shell: bash
-        run: .ci/list-suites ci | jq -Rnr '"suites=\([inputs])"' >>"$GITHUB_OUTPUT"
+        run: (.ci/list-suites ci && .ci/list-suites github) | jq -Rnr '"suites=\([inputs])"' >>"$GITHUB_OUTPUT"
 
   check:
     needs: list

@@ -28,7 +28,7 @@ ci     engine -            python
 VERSION ?= $(shell git describe --always --dirty)
 RUN = echo $@ >>bin/ran; [ ! -e bin/$@ ] || sh bin/$@
 build:
-\techo $(VERSION) >>bin/builds
+\t$(if $(BUILT),,echo $(VERSION) >>bin/builds)
 shared-by-lanes: build
 \ttest ! -e bin/broken
 unit: build
@@ -105,8 +105,8 @@ def test_narrowed_run_does_not_count_as_a_full_one(repository: None) -> None:
 
 def test_result_is_not_kept_if_files_change_meanwhile(repository: None) -> None:
     Path("bin/unit").write_text("touch a/new.go")
-    assert run("unit") == "unit"
-    shell("rm a/new.go")
+    assert run("unit", status=1) == "unit"
+    shell("rm a/new.go bin/unit")
     assert run("unit") == "unit"
 
 
@@ -160,7 +160,7 @@ def test_list_selects_by_set_and_lane(repository: None) -> None:
 
 def test_no_suite_is_lost_from_the_real_list() -> None:
     rows = [line.split() for line in (CI / "suites").read_text().splitlines() if line and not line.startswith("#")]
-    assert {name for row in rows for name in row[0].split(",")} == {"ci", "all", "engines", "bench"}
+    assert {name for row in rows for name in row[0].split(",")} == {"ci", "github", "all", "engines", "bench"}
     assert {row[1] for row in rows} == {"main", "engine"}
 
     groups = re.findall(r"(?m)^tests-(\w+) +:=", (CI / "make/engines.mk").read_text())
