@@ -75,7 +75,7 @@ const (
 // MovesPages reports whether the receiver may read the blocks that it lacks.
 func (k OfferKind) MovesPages() bool { return k == OfferSpill || k == OfferDrain }
 
-// MaxOfferBlocks is the most blocks in an Offer.
+// MaxOfferBlocks is the most blocks that one call offers.
 const MaxOfferBlocks = 8192
 
 // Offer lists blocks that a peer is asked to keep. Blocks of one chain are adjacent and in chain order.

@@ -40,9 +40,6 @@ Midway, the node is killed and restarted, and its contents are verified.
 With --trace, the demo replays as many requests of a file as fit in its 1 GiB disk tier. A
 prompt that exceeds its RAM, about 1,000 blocks, hits only in part.
 
-With --nodes, requests go to random nodes, first standalone and then as a cluster. The demo
-kills the Raft leader and another node, migrates a live session, and drains a node under load.
-
 With --ui, the demo keeps a three-node cluster under load from several tenants and models,
 and prints the URL of its web console. It runs until it is interrupted, uses up to 2 GiB
 of disk space, and then removes its files.`,

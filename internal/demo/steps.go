@@ -155,9 +155,9 @@ func (r *ClusterReport) crashStep() Step {
 	// node has restarted.
 	leader := r.Outages[i]
 	s.Text = fmt.Sprintf(
-		"Meanwhile the Raft leader, %s, was killed. The cluster was sharing\n"+
-			"new pages again after %.1f s, and %s came back with its NVMe cache.",
-		leader.Node, leader.FailoverMS/1e3, leader.Node)
+		"Meanwhile the Raft leader was killed. The cluster was sharing\n"+
+			"new pages again after %.1f s, and the node's NVMe cache survived.",
+		leader.FailoverMS/1e3)
 	s.require(r.LostDurableBlocks == 0, "%d pages on NVMe were lost", r.LostDurableBlocks)
 	return s
 }
