@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import importlib
 import json
 import logging
@@ -722,21 +723,19 @@ def test_only_generated_blocks_lag(start: Start, node: Node, overlap: bool) -> N
 
 @pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("model", ["full", "window", "full+window", "full+mamba"])
-def test_backlog_is_intact_after_preemptions(
-    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, model: str, overlap: bool
-) -> None:
+def test_backlog_is_intact_after_preemptions(start: Start, node: Node, model: str, overlap: bool) -> None:
     """Three long replies share a small cache, so that vLLM reuses preempted and out-of-window blocks."""
-    monkeypatch.setattr("engine_vllm_sim.WINDOW", 128)
+    layers = [dataclasses.replace(layer, window=128) for layer in MODELS[model]]
     blocks_by_model = {"full": 20, "window": 13, "full+window": 30, "full+mamba": 40}
     options = {"num_gpu_blocks_override": blocks_by_model[model], "max_model_len": 400, "max_num_batched_tokens": 64}
-    engine = start(node, MODELS[model], overlap=overlap, engine=options)
+    engine = start(node, layers, overlap=overlap, engine=options)
     requests = [engine.add(prompt(40, seed), new=345) for seed in range(3)]
     engine.drain()
     assert sum(request.num_preemptions for request in requests) > 0
     assert engine.metric("skipped_blocks") == 0
 
     # A second engine reads the pages back, and its model checks every byte.
-    reader = start(node, MODELS[model])
+    reader = start(node, layers)
     for length in (161, 289, 385) if model != "full+mamba" else (385,):
         hits = reader.run(*(list(request.all_token_ids)[:length] for request in requests), new=1)
         assert hits == [length - 1] * 3 or model == "full+mamba"

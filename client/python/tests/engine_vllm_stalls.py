@@ -98,7 +98,8 @@ def longest_prompt(start: Start) -> SteppedEngine:
         pytest.skip("a draft rules out partial blocks")
     engine = start("qwen", prefix_match_unit=8, drafts=1, num_gpu_blocks_override=22)
     engine.store(text(365))
-    assert engine.hits(engine.send(text(365))) == [360]
+    roomy = start("qwen", prefix_match_unit=8, drafts=1)  # before 0.35, even vLLM's own hit ends with a page
+    assert engine.hits(engine.send(text(365))) == roomy.hits(roomy.send(text(365))) >= [352]
     return engine
 
 
@@ -174,7 +175,10 @@ def test_usage_grants_and_sessions_survive_an_undo(rig: Rig, nodes: Nodes) -> No
     with engine.no_free_blocks():
         rig.release_loads()
         engine.step_until(lambda: engine.metric("stalls") == 1)
-    fail_load(rig, requests[1])  # its second one
+
+    # The undone request now loads again, and fails. In some releases, it could otherwise hit vLLM's own cache.
+    engine.pool.evict_blocks(set(range(engine.pool.num_gpu_blocks)))
+    fail_load(rig, requests[1])
 
     assert finish(engine, *requests) == [96, 0]
     for i, (request, hit) in enumerate(zip(requests, (96, 0), strict=True)):
