@@ -34,7 +34,6 @@ type Env struct {
 	TickTiers          bool  // run the tiers' periodic maintenance
 	MaxClaims          int64
 	GracePeriod        time.Duration
-	CommitTimeout      time.Duration // Raft's; 0 for that of a real node
 	MigrationBandwidth int64
 	SpillBandwidth     int64
 	ClockSkew          map[int]time.Duration // initial skew by node index
@@ -60,22 +59,14 @@ func New[N Wrapper](t *testing.T) *Cluster[N] {
 	ns := tiertest.Namespace(1)
 	ns.Tenant = "t"
 
-	// Fake time passes only as fast as the CPU handles its events, most of which are an idle leader's messages.
-	// The long run keeps their real rate.
-	var commitTimeout time.Duration
-	if testing.Short() {
-		commitTimeout = 50 * time.Millisecond
-	}
-
 	return &Cluster[N]{Env: Env{
-		T:             t,
-		Net:           network,
-		Gossip:        NewGossip(network, 1),
-		Namespace:     ns,
-		NamespaceID:   ns.ID(),
-		RAMMiB:        4,
-		DiskMiB:       16,
-		CommitTimeout: commitTimeout,
+		T:           t,
+		Net:         network,
+		Gossip:      NewGossip(network, 1),
+		Namespace:   ns,
+		NamespaceID: ns.ID(),
+		RAMMiB:      4,
+		DiskMiB:     16,
 	}}
 }
 

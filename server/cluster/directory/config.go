@@ -56,8 +56,6 @@ type Config struct {
 	// ElectionTimeout is Raft's heartbeat and election timeout. Failover takes about twice as long.
 	// It is raised while elections keep failing.
 	ElectionTimeout time.Duration
-	// CommitTimeout is how often an idle leader announces its commit index. The default is 10 ms.
-	CommitTimeout time.Duration
 	// StallTimeout is how long a log write or a commit may take before the replica stops
 	// exchanging Raft messages. The default is eight election timeouts, and at least 2 s.
 	StallTimeout time.Duration
@@ -137,7 +135,7 @@ func (c *Config) raftConfig(self replicaID) *raft.Config {
 	rc.HeartbeatTimeout = c.ElectionTimeout
 	rc.ElectionTimeout = c.ElectionTimeout
 	rc.LeaderLeaseTimeout = c.ElectionTimeout * 4 / 5
-	rc.CommitTimeout = cmp.Or(c.CommitTimeout, commitTimeout)
+	rc.CommitTimeout = commitTimeout
 	rc.MaxAppendEntries = maxAppendEntries
 	rc.BatchApplyCh = true
 	rc.ShutdownOnRemove = false

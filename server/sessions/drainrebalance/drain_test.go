@@ -423,10 +423,7 @@ func TestDeadlineDuringEvacuation(t *testing.T) {
 		if testing.Short() && options.DeadlineMs == 0 {
 			continue // ten minutes of gossip and heartbeats take long even in fake time
 		}
-
-		// The counts below are exact to one batch, which holds only at the real delay of the directory.
-		realDelay := func(env *clustertest.Env) { env.CommitTimeout = 0 }
-		withConfiguredCluster(t, 3, realDelay, func(t *testing.T, tc *testCluster) {
+		withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 			const cold, session, hot, late = 1, 2, 3, 4
 			drained := tc.Follower()
 			other := tc.Running(drained)[0]
