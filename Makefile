@@ -27,6 +27,9 @@ include .ci/make/release.mk
 .PHONY: build demo test test-race test-e2e test-engines lint fmt docs bench clean help
 
 # Whatever runs targets side by side builds first and sets BUILT, so that none links a binary that another one runs.
+# Only the command line can set it, and not the environment.
+BUILT :=
+
 build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is one, and bin/kvtier-bench
 	$(if $(BUILT),@:,$(GO) build -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvtier ./cmd/kvtier-bench)
 

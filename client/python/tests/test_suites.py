@@ -26,6 +26,7 @@ ci     engine -            python
     # A test gives a suite its behaviour by writing a script to bin/TARGET.
     "Makefile": f"""
 VERSION ?= $(shell git describe --always --dirty)
+BUILT :=
 RUN = echo $@ >>bin/ran; [ ! -e bin/$@ ] || sh bin/$@
 build:
 \t$(if $(BUILT),,echo $(VERSION) >>bin/builds)
