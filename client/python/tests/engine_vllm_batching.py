@@ -46,6 +46,7 @@ class Workload:
     load_rate: float = 160  # blocks per step
     save_steps: int = 1
     places: int = 32  # in the engine's batch
+    model: str = "dense"
 
 
 class Workloads(random.Random):
@@ -97,6 +98,10 @@ class Workloads(random.Random):
         return Workload([Arrival(prompt + self.text(0.5), self.randint(100, 200)) for prompt in stored], stored)
 
 
+def with_windows(workload: Workload) -> Workload:
+    return replace(workload, model="three windows")
+
+
 ROWS: dict[str, Callable[[Workloads], Workload]] = {
     "parallel samples": Workloads.parallel_samples,
     "parallel samples, one common block": lambda w: w.parallel_samples(system_blocks=1),
@@ -113,6 +118,11 @@ ROWS: dict[str, Callable[[Workloads], Workload]] = {
     "very short prompts": Workloads.short_prompts,
     "RAG, 40 documents": Workloads.retrieval,
     "more hits than batch places": Workloads.full_batch,
+    "windows, parallel samples": lambda w: with_windows(w.parallel_samples()),
+    "windows, no reuse": lambda w: with_windows(w.no_reuse()),
+    "windows, 5-step saves": lambda w: with_windows(w.no_reuse(save_steps=5)),
+    "windows, 20-step saves": lambda w: with_windows(w.no_reuse(save_steps=20)),
+    "windows, long replies": lambda w: with_windows(w.long_replies()),
 }
 
 
@@ -205,9 +215,8 @@ def test_steps_are_within_the_budget(rig: Rig, nodes: Nodes, monkeypatch: pytest
     )
 
     def run(**options: Any) -> int:
-        return count_steps(
-            rig.start(node, worker=SamplingWorker, max_num_seqs=workload.places, **ENGINE, **options), workload
-        )
+        options |= ENGINE | {"max_num_seqs": workload.places}
+        return count_steps(rig.start(node, workload.model, worker=SamplingWorker, **options), workload)
 
     steps = {"kvtier": run(), "SimpleCPU": run(kv_transfer_config=SIMPLE_CPU)}
     if row.startswith("parallel samples"):

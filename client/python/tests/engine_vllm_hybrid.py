@@ -283,6 +283,10 @@ def test_draft_window_hits_as_in_vllm(start: Start, node: Node, target: str) -> 
     engine = start(node, [*MODELS[target], Layer("dflash")], engine={"max_num_batched_tokens": 512})
     assert engine.run(prompt(330)) + engine.run(prompt(330)) + engine.run(prompt(360)) == [0, 320, 320]
 
+    # The target's own windows are saved only at the forks that earlier requests have revealed.
+    if target == "full+window":
+        assert [engine.run(prompt(fork) + prompt(200, seed=2)) for fork in (100, 170)] == [[0], [96]]
+
     # The draft has no pages in the middle of a prompt. Only a request that ends near the hit needs them.
     assert engine.run(prompt(170) + prompt(200, seed=1)) == [160]
     near = engine.add(prompt(170))  # it must not find blocks in vLLM's cache that were never loaded

@@ -736,7 +736,7 @@ def test_backlog_is_intact_after_preemptions(start: Start, node: Node, model: st
 
     # A second engine reads the pages back, and its model checks every byte.
     reader = start(node, layers)
-    for length in (161, 289, 385) if model != "full+mamba" else (385,):
+    for length in (161, 289, 385) if model in ("full", "window") else (385,):  # hybrids resume only at the end
         hits = reader.run(*(list(request.all_token_ids)[:length] for request in requests), new=1)
         assert hits == [length - 1] * 3 or model == "full+mamba"
 

@@ -49,6 +49,8 @@ MODELS = {
     "gemma": [Layer(), *[Layer("window", window=33)] * 5],
     "only windows": [Layer("window")] * 2,
     "page sizes": [Layer(head_size=2), Layer("window", window=20), Layer("window", 4, window=40)],
+    "small window pages": [Layer(head_size=4), Layer("window")],
+    "three windows": [Layer(), *[Layer("window")] * 3],
     "chunked": [Layer(), Layer("chunked")],
     "dflash": [Layer(), Layer(), Layer("dflash")],
     "qwen": [Layer(), *[STATE] * 3],

@@ -5,7 +5,7 @@ A group is a set of layers that share block IDs.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from kvtier.types import Retention
 
@@ -46,6 +46,18 @@ class LoadJob:
     virtual_blocks: BlockIDs = field(default_factory=dict)
     sources: tuple[int, ...] = ()  # if any hash is resharded: each one's tensor-parallel size, or 0 for the engine's
     first_needed: dict[int, int] = field(default_factory=dict)  # by group, a block before which it needs no page
+    rows: list[int] | None = None  # if blocks without pages are left out: each hash's distance from block `first`
+
+    def only_rows(self, rows: list[int]) -> LoadJob:
+        """Return the same load with only some of its hashes. rows ascend, and include the last one."""
+
+        def select(blocks: BlockIDs) -> BlockIDs:
+            return {group: [ids[row] for row in rows] for group, ids in blocks.items()}
+
+        hashes = [self.hashes[row] for row in rows]
+        return replace(
+            self, rows=rows, hashes=hashes, blocks=select(self.blocks), virtual_blocks=select(self.virtual_blocks)
+        )
 
 
 @dataclass

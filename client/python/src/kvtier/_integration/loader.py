@@ -30,7 +30,7 @@ _MIN_TIMEOUT = 0.001  # of an overdue load's last fetch; with 0, the node would 
 
 
 class Load:
-    """One job on one worker. A row is an index into the job's hashes.
+    """One job on one worker. A row is a block's distance from the job's first one.
 
     Attributes:
         missing: By shard, the block ID of each row whose page has not arrived, and otherwise 0.
@@ -48,7 +48,11 @@ class Load:
         self.writable = writable  # device event after which the blocks may be written
         self.deadline = time.monotonic() + job.timeout
         ids = job.virtual_blocks if job.mapping_id else job.blocks
-        self.missing = {shard: np.array(ids[shard.group], np.int64) for shard in targets}
+        self.num_rows = len(job.hashes) if job.rows is None else job.rows[-1] + 1
+        self.missing = {shard: np.zeros(self.num_rows, np.int64) for shard in targets}
+        listed_rows = slice(None) if job.rows is None else job.rows
+        for shard, missing in self.missing.items():
+            missing[listed_rows] = ids[shard.group]
         self.pages: list[tuple[Int64Array, Int64Array]] = []
         self.lease: Lease | None = None
         self.counts: list[tuple[str, float]] = []
@@ -58,16 +62,31 @@ class Load:
     def loaded_rows(self) -> int:
         """The number of leading rows that lack no page."""
         first_missing = [int(np.argmax(ids != 0)) for ids in self.missing.values() if ids.any()]
-        return min(first_missing, default=len(self.job.hashes))
+        return min(first_missing, default=self.num_rows)
+
+    def packed_hashes(self, row: int, end: int) -> bytes:
+        """Return the hashes of rows [row, end) for a fetch."""
+        if self.job.rows is None:
+            return pack_hashes(self.job.hashes[row:end])
+
+        # A fetch has a hash for each position. Where it needs no page, any distinct ones do. They are derived
+        # from the next listed hash, so that a recorded trace does not show unrelated prompts as sharing blocks.
+        listed_rows = np.array(self.job.rows)
+        listed_hashes = np.frombuffer(pack_hashes(self.job.hashes), np.int64).reshape(len(listed_rows), -1)
+        rows = np.arange(row, end)
+        following = np.searchsorted(listed_rows, rows)
+        hashes = listed_hashes[following]
+        hashes[:, 0] ^= listed_rows[following] - rows
+        return hashes.tobytes()
 
     def run_end(self, row: int) -> int:
         """Return the end of the run of rows, from `row` on, that have the same source."""
         others = np.flatnonzero(self._sources[row:] != self._sources[row : row + 1])
-        return row + int(others[0]) if len(others) else len(self.job.hashes)
+        return row + int(others[0]) if len(others) else self.num_rows
 
     @property
     def complete(self) -> bool:
-        return self.loaded_rows == len(self.job.hashes)
+        return self.loaded_rows == self.num_rows
 
 
 class Loader:
@@ -136,7 +155,7 @@ class Loader:
                 row = self._copy_window(load, shards, row, Tier.HBM, timeout=0)
             except Exception as e:  # RAM has the pages too
                 log_failure("loading from the HBM tier", e)
-        while not load.complete and row < len(load.job.hashes):
+        while not load.complete and row < load.num_rows:
             end = load.run_end(row)
             row = self._copy_window(load, shards, row, Tier.RAM, timeout=0)
             if row < end:
@@ -166,7 +185,7 @@ class Loader:
 
         for (_, row), shards in sorted(fetches.items()):
             while any(load.missing[shard].any() for shard in shards):
-                if row == len(load.job.hashes):
+                if row == load.num_rows:
                     raise NotFoundError("the node served a prefix without a page that the engine needs")
                 timeout = max(load.deadline - time.monotonic(), _MIN_TIMEOUT)
                 row = self._copy_window(load, shards, row, Tier.RAM, timeout)
@@ -259,7 +278,7 @@ class Loader:
         job = load.job
         return self._link.client.fetch(
             ns,
-            pack_hashes(job.hashes[row : load.run_end(row)]),
+            load.packed_hashes(row, load.run_end(row)),
             first_block=job.first + row,
             parts=parts,
             target_tier=tier,
@@ -283,4 +302,4 @@ class Loader:
 
 def _missed(load: Load, row: int, lease: Lease) -> NotFoundError:
     reason = lease.misses[0].reason.name if lease.misses else "a page is missing"
-    return NotFoundError(f"the node served {row} of {len(load.job.hashes)} blocks: {reason}")
+    return NotFoundError(f"the node served {row} of {load.num_rows} blocks: {reason}")

@@ -167,7 +167,8 @@ class Saver:
 
         changes = np.flatnonzero(np.diff(wanted, axis=1).any(axis=0)) + 1
         for row, end in itertools.pairwise([0, *changes.tolist(), len(rows)]):
-            if shards := [shard for shard, flags in zip(save.ids, wanted, strict=True) if flags[row]]:
+            shards = [shard for shard, flags in zip(save.ids, wanted, strict=True) if flags[row]]
+            if any(save.ids[shard][row:end].any() for shard in shards):
                 calls = [shards] if self._fits_staging(shards) else [[shard] for shard in shards]
                 yield from (_Run(together, row, end) for together in calls)
 
@@ -244,8 +245,20 @@ class Saver:
         save.written[batch.rows] = True
 
     def _batch_rows(self, run: _Run) -> int:
-        """Return how many rows fit half of the staging memory."""
+        """Return how many rows with pages fit half of the staging memory."""
         return self._staging_bytes // sum(self._shards[shard].slot_bytes for shard in run.shards) // 2
+
+    def _reservation_end(self, save: _Save, run: _Run) -> int:
+        """Return the row at which a run's next reservation ends."""
+        count = self._batch_rows(run) * (2 - len(self._batches))
+        end = min(run.row + max(count, _MAX_RESERVE_BLOCKS), run.end)
+        if run.found_existing or not count:
+            return end
+
+        # If pages span several blocks, most rows have none, and take no staging memory.
+        has_page = np.any([save.ids[shard][run.row : end] for shard in run.shards], axis=0)
+        page_rows = run.row + np.flatnonzero(has_page)
+        return int(page_rows[count - 1]) + 1 if count < len(page_rows) else end
 
     def _reserve(self, save: _Save, after: PendingCommit | None = None) -> None:
         """Reserve the job's next rows and start copying them.
@@ -254,12 +267,9 @@ class Saver:
             KvtierError: The commit failed, or the node refused the first row.
         """
         job, run = save.job, save.runs[0]
-        count = self._batch_rows(run) * (2 - len(self._batches))
-        if run.found_existing or not count:
-            count = _MAX_RESERVE_BLOCKS
         reservation = self._link.client.reserve(
             self._link.namespace(),
-            job.hashes[run.row : min(run.row + count, run.end)],
+            job.hashes[run.row : self._reservation_end(save, run)],
             first_block=job.first + run.row,
             parent=job.parent_of(run.row),
             parts=sum(1 << self._link.part(shard.name) for shard in run.shards),

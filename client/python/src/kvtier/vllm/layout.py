@@ -90,8 +90,15 @@ def alignment(groups: Sequence[Group]) -> int:
     return math.lcm(*(group.span for group in groups))
 
 
+def is_hybrid(groups: Sequence[Group]) -> bool:
+    """Return whether a model has full attention beside windows or recurrent states."""
+    return any(group.last_blocks for group in groups) and not all(group.last_blocks for group in groups)
+
+
 def chain_step(groups: Sequence[Group]) -> int:
     """Return the distance from a block to its parent, as the node's Layout.ChainStep does."""
+    if full_spans := [group.span for group in groups if not group.last_blocks]:
+        return min(full_spans)  # most blocks have no window page
     common = alignment(groups)
     return min((group.span for group in groups if not 0 < group.last_blocks < common), default=common)
 

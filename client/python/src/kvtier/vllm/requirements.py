@@ -144,7 +144,7 @@ _CONNECTOR: Requirements = {
         *("session_id", "kv_hints", "sampling_params", "prefill_stats"),
         *("shared_prefix_boundary", "status", "is_finished"),
     ),
-    "vllm.v1.request:RequestStatus": ("WAITING_FOR_REMOTE_KVS", "WAITING_FOR_STREAMING_REQ"),
+    "vllm.v1.request:RequestStatus": ("PREEMPTED", "WAITING_FOR_REMOTE_KVS", "WAITING_FOR_STREAMING_REQ"),
     "vllm.v1.core.sched.scheduler:Scheduler": (
         *("connector", "waiting", "kv_holding_waiting", "has_finished_requests", "_handle_blocked_waiting_request"),
         *("_inflight_prefills", "_unreserve_parked>=0.34", "_set_kv_fetch_stage", "finished_recving_kv_req_ids"),

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from vllm.v1.request import RequestStatus
 
-from kvtier.vllm.layout import Group, alignment
+from kvtier.vllm.layout import Group, alignment, is_hybrid
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.prefill import PrefillRate
 
@@ -170,10 +170,9 @@ def reuse_cached_pages(
     Returns:
         The number of blocks by which the load is shorter.
     """
+    if not is_hybrid(groups) or not manager.enable_caching:
+        return 0  # vLLM's own hit has covered all that can be shared
     full_groups = [group.index for group in groups if not group.last_blocks]
-    is_hybrid = 0 < len(full_groups) < len(groups)  # otherwise vLLM's own hit has covered all that can be shared
-    if not is_hybrid or not manager.enable_caching:
-        return 0
 
     # Stop before the first window or state, both as the node serves it and as vLLM allocates blocks for it.
     own_tokens = allocation["num_new_computed_tokens"]
