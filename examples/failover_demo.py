@@ -131,7 +131,7 @@ def sessions_on(engine: Engine, model: str) -> Generator[str, None, None]:
 
 def wait_for_mirror(owner: Node, session: str, tokens: int) -> None:
     """Wait until a session has that many tokens, and its backup node has all of their pages."""
-    with kvtier.Client(owner.socket) as client:
+    with kvtier.Client(owner.socket, stall_timeout=30) as client:
 
         def is_mirrored() -> bool:
             try:

@@ -28,7 +28,7 @@ def main() -> None:
     tokenizer = transformers.AutoTokenizer.from_pretrained(weights)
     tokens = torch.tensor([prompt(tokenizer, args)])
 
-    with kvtier.Client(args.socket) as client:
+    with kvtier.Client(args.socket, stall_timeout=30) as client:
         prefixes = PrefixCache(client, model, block_tokens=32)
         start = time.perf_counter()
         out = prefixes.generate(tokens, max_new_tokens=24, do_sample=False)

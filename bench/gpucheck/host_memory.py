@@ -38,7 +38,7 @@ ATTRIBUTES = {
 
 def warm_up(socket, ram_bytes):
     """Fill the node and empty it again, so that an engine finds all of its RAM allocated. Returns its size."""
-    with kvtier.Client(socket) as client:
+    with kvtier.Client(socket, stall_timeout=30) as client:
         client.wait_ready(60)
         ns = client.register(LAYOUT)
         prompts = [[os.urandom(32) for _ in range(8)] for _ in range(ram_bytes // (8 * PAGE_BYTES))]
@@ -62,7 +62,7 @@ def check_dma(socket, gpus, library):
             found |= {name: device.attribute(number) for name, number in ATTRIBUTES.items()}
             for way in ("default", "writable"):
                 try:
-                    with kvtier.Client(socket) as client:
+                    with kvtier.Client(socket, stall_timeout=30) as client:
                         checks, found[way] = copy_page(client, device, try_read_only=way == "default")
                 except Exception as e:  # the attributes may explain it
                     checks = {str(e): False}

@@ -93,7 +93,7 @@ def start_node(part, args, directory):
 
     socket = os.environ["KVTIER_SOCKET"] = f"{directory}/kvtier.sock"
     subprocess.Popen([binary, "serve", *flags])
-    with kvtier.Client(socket) as client:
+    with kvtier.Client(socket, stall_timeout=30) as client:
         client.wait_ready(120)
     return socket
 

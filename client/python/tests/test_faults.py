@@ -213,6 +213,22 @@ def test_check(shared_node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[
     assert "kvtier serve" in capsys.readouterr().out
 
 
+def test_check_waits_for_a_busy_node(freezable_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    register = kvtier.Client.register
+
+    def pause_node_and_register(self: kvtier.Client, layout: kvtier.Layout) -> kvtier.Namespace:
+        freezable_node.freeze()
+        thaw = threading.Timer(0.5, freezable_node.thaw)
+        thaw.start()
+        try:
+            return register(self, layout)
+        finally:
+            thaw.join()
+
+    monkeypatch.setattr(kvtier.Client, "register", pause_node_and_register)
+    assert check.main(["--socket", freezable_node.socket]) == 0
+
+
 def test_check_reports_node_failure(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

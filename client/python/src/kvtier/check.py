@@ -26,6 +26,11 @@ from kvtier.client import Client
 from kvtier.errors import InvalidError, KvtierError, NoSpaceError
 from kvtier.types import Layout, Namespace, Part, Tier
 
+# Seconds. The client's defaults suit an engine, which would rather miss than wait 50 ms for a busy node. This
+# command would report such a node as broken.
+_TIMEOUT = 30.0
+_REDIAL_TIMEOUT = 2.0  # after the first attempt to connect has failed
+
 _LAYOUT = Layout(
     model="kvtier/check",
     kv_dtype="uint8",
@@ -92,9 +97,12 @@ def main(argv: Sequence[str] | None = None) -> int:
             engine="kvtier.check",
             staging_bytes=1 << 20,
             device_pool=device_pool,
+            stall_timeout=_TIMEOUT,
+            call_timeout=_TIMEOUT,
+            dial_timeout=_TIMEOUT,
         )
         clients.append(client)
-        client.wait_ready(client.timeouts.dial)
+        client.wait_ready(_REDIAL_TIMEOUT)
         return client
 
     def attach() -> str:
