@@ -82,15 +82,8 @@ func NewManager(o Options) *Manager {
 		fetchLimiter:    o.Accounts.NewLimiter(max(pageLimit, paging.MaxCallPages)),
 		prefetchLimiter: o.Accounts.NewLimiter(int64(o.Config.MaxPrefetchBytes())),
 		mapLimiter:      o.Accounts.NewLimiter(mappedRegionsPerRAM * int64(o.Config.RAMBytes)),
-		memory: memoryPool{
-			ram:            o.RAM,
-			log:            o.Logger,
-			stagingLimiter: o.Accounts.NewLimiter(o.RAM.StagingAvailable()),
-			stagingBudget:  o.RAM.StagingAvailable(),
-			defaultStaging: int64(o.Config.StagingBytes),
-			maxStaging:     roundUpToUnit(int64(o.Config.MaxStagingBytes())),
-		},
 	}
+	m.memory.init(&o)
 
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.serving, m.stopServing = context.WithCancel(m.ctx)

@@ -4,6 +4,8 @@ import (
 	"log/slog"
 	"sync/atomic"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
@@ -31,6 +33,8 @@ type RAM interface {
 	ReserveStaging(bytes int64) error
 	// StagingAvailable returns how many bytes can currently be charged that way.
 	StagingAvailable() int64
+	// ExtraStaging returns how much of that is meant to enlarge the default staging of a few processes.
+	ExtraStaging() (shares, bytes int64)
 	// ReleaseStaging returns charged bytes to the budget.
 	ReleaseStaging(bytes int64)
 }
@@ -53,6 +57,27 @@ type memoryPool struct {
 	defaultStaging int64             // bytes for an engine that requests no size
 	maxStaging     int64             // bytes per attachment
 	extentCount    atomic.Uint32
+
+	// Each permit adds extraBytes to one engine's default staging. stagingLimiter does not count that
+	// memory, so the engines that attach first take nothing from the later ones.
+	extraPermits *semaphore.Weighted
+	extraBytes   int64
+}
+
+// init divides the staging memory of the RAM tier.
+func (p *memoryPool) init(o *Options) {
+	var extraShares int64
+	if o.Config.HasDefaultStaging() {
+		extraShares, p.extraBytes = o.RAM.ExtraStaging()
+	}
+	p.extraPermits = semaphore.NewWeighted(extraShares)
+
+	p.ram = o.RAM
+	p.log = o.Logger
+	p.stagingBudget = o.RAM.StagingAvailable() - extraShares*p.extraBytes
+	p.stagingLimiter = o.Accounts.NewLimiter(p.stagingBudget)
+	p.defaultStaging = int64(o.Config.StagingBytes)
+	p.maxStaging = roundUpToUnit(int64(o.Config.MaxStagingBytes()))
 }
 
 // nextExtentID returns an unused ID for memory that belongs to one attachment.

@@ -36,6 +36,7 @@ type stagingExtent struct {
 	id     paging.ExtentID
 	mem    *shm.Memory
 	tenant string
+	extra  int64 // the bytes of mem that reserveExtra has granted
 }
 
 // bytesAt returns the n bytes at p.
@@ -127,18 +128,50 @@ func (p *memoryPool) releaseRAM(tenant string, bytes int64) {
 	p.stagingLimiter.Release(tenant, bytes)
 }
 
+// reserveExtra takes one engine's extra staging and returns its size, or 0 if there is none left.
+func (p *memoryPool) reserveExtra() int64 {
+	hasPermit := p.extraPermits.TryAcquire(1)
+	if !hasPermit {
+		return 0
+	}
+	if err := p.ram.ReserveStaging(p.extraBytes); err != nil {
+		p.extraPermits.Release(1)
+		return 0
+	}
+	return p.extraBytes
+}
+
+// releaseExtra undoes a reserveExtra that has returned bytes.
+func (p *memoryPool) releaseExtra(bytes int64) {
+	if bytes > 0 {
+		p.ram.ReleaseStaging(bytes)
+		p.extraPermits.Release(1)
+	}
+}
+
 // stagingAdvice is the cure for an exhausted staging budget, whose size ram.DefaultStagingBytes gives.
 const stagingAdvice = "attach fewer engines, lower their staging_bytes or the node's --staging, " +
 	"or raise --ram, which adds staging only below 8GiB and above 256GiB"
 
-// newStaging allocates and prefaults staging memory within the RAM budget.
-func (p *memoryPool) newStaging(ctx context.Context, tenant string, bytes int64) (stagingExtent, error) {
+// newStaging allocates and prefaults staging memory within the RAM budget. An engine's default staging
+// may be larger than bytes.
+func (p *memoryPool) newStaging(
+	ctx context.Context,
+	tenant string,
+	bytes int64,
+	isDefault bool,
+) (stagingExtent, error) {
 	if err := p.reserveRAM(tenant, bytes); err != nil {
 		return stagingExtent{}, fmt.Errorf("staging: %w; %s", err, stagingAdvice)
 	}
 
+	var extra int64
+	if isDefault {
+		extra = p.reserveExtra()
+	}
+
 	id := p.nextExtentID()
-	mem, err := shm.CreateStaging(fmt.Sprintf("kvtier-staging-%d", id-firstStagingID), bytes)
+	mem, err := shm.CreateStaging(fmt.Sprintf("kvtier-staging-%d", id-firstStagingID), bytes+extra)
 	if err == nil {
 		if err = mem.Populate(ctx); err != nil {
 			err = errors.Join(err, mem.Close())
@@ -146,9 +179,10 @@ func (p *memoryPool) newStaging(ctx context.Context, tenant string, bytes int64)
 	}
 	if err != nil {
 		p.releaseRAM(tenant, bytes)
+		p.releaseExtra(extra)
 		return stagingExtent{}, fmt.Errorf("allocate %v of staging: %w", units.Size(bytes), err)
 	}
-	return stagingExtent{id: id, mem: mem, tenant: tenant}, nil
+	return stagingExtent{id: id, mem: mem, tenant: tenant, extra: extra}, nil
 }
 
 // freeStaging releases staging memory that is no longer in use.
@@ -160,7 +194,8 @@ func (p *memoryPool) freeStaging(extents []stagingExtent) {
 		if err := errors.Join(e.mem.Discard(), e.mem.Close()); err != nil {
 			p.log.Error("failed to free staging memory", "extent", e.id, "error", err)
 		}
-		p.releaseRAM(e.tenant, bytes)
+		p.releaseRAM(e.tenant, bytes-e.extra)
+		p.releaseExtra(e.extra)
 	}
 }
 
@@ -179,7 +214,11 @@ func (s *hostStaging) addExtent(e stagingExtent) error {
 
 // growStaging adds staging memory and sends it to the engine.
 func (a *Attachment) growStaging(ctx context.Context, bytes int64) error {
-	e, err := a.mgr.memory.newStaging(ctx, a.caller.Tenant, bytes)
+	a.mu.Lock()
+	isDefault := a.autoStaging && a.staging.bytes == 0
+	a.mu.Unlock()
+
+	e, err := a.mgr.memory.newStaging(ctx, a.caller.Tenant, bytes, isDefault)
 	if err != nil {
 		return err
 	}

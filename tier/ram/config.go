@@ -76,9 +76,39 @@ const (
 	maxCreateWorkers     = 8
 )
 
+// Larger batches cost an engine less of its GIL, so on a large node the processes of one eight-GPU server get extra
+// staging: 1/extraStagingDivisor of the budget beyond extraStagingFrom each, up to maxExtraStaging.
+const (
+	extraStagingShares  = 8
+	extraStagingFrom    = 256 << 30
+	extraStagingDivisor = 4096
+	maxExtraStaging     = 192 << 20
+)
+
 // DefaultStagingBytes returns the part of a budget that is kept for staging, and so holds no pages.
 func DefaultStagingBytes(budget int64) int64 {
+	return sharedStagingBytes(budget) + extraStagingShares*extraStagingBytes(budget)
+}
+
+// sharedStagingBytes returns the part of DefaultStagingBytes that all processes share.
+func sharedStagingBytes(budget int64) int64 {
 	return min(budget/stagingDivisor, max(maxDefaultStaging, budget/minStagingDivisor))
+}
+
+// extraStagingBytes returns the size of one of the extraStagingShares.
+func extraStagingBytes(budget int64) int64 {
+	bytes := max(0, budget-extraStagingFrom) / extraStagingDivisor
+	return min(bytes, maxExtraStaging) &^ (paging.UnitBytes - 1)
+}
+
+// extraStaging implements Arena.ExtraStaging. Quotas may leave room for fewer shares than usual.
+func (c *Config) extraStaging() (shares, bytes int64) {
+	bytes = extraStagingBytes(c.BudgetBytes)
+	if bytes == 0 {
+		return 0, 0
+	}
+	unshared := max(0, c.StagingBytes-sharedStagingBytes(c.BudgetBytes))
+	return min(unshared/bytes, extraStagingShares), bytes
 }
 
 // withDefaults validates c and fills in its zero fields. The error lists every problem.
@@ -100,7 +130,7 @@ func (c Config) withDefaults() (Config, error) {
 	case c.StagingBytes == 0:
 		c.StagingBytes = DefaultStagingBytes(c.BudgetBytes)
 		afterQuotas := (c.BudgetBytes - arena.MinCapacity(c.Quotas, c.ExtentBytes)) &^ (paging.UnitBytes - 1)
-		c.StagingBytes = min(c.StagingBytes, max(c.StagingBytes/2, afterQuotas))
+		c.StagingBytes = min(c.StagingBytes, max(sharedStagingBytes(c.BudgetBytes)/2, afterQuotas))
 	case c.StagingBytes < 0:
 		c.StagingBytes = 0
 	}

@@ -187,6 +187,9 @@ const (
 	stagingDivisor          = 8    // one attachment may stage at most 1/8 of RAMBytes
 )
 
+// HasDefaultStaging reports whether StagingBytes is the default of a large node.
+func (c *Config) HasDefaultStaging() bool { return c.StagingBytes == defaultStagingBytes }
+
 // MaxStagingBytes returns the staging limit of one attachment.
 func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivisor }
 

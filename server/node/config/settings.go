@@ -131,7 +131,8 @@ func (c *Config) Settings() (all []Setting) {
 		"seal all RAM against writes by engines, even without tenants; most GPU drivers then cannot load by DMA")
 	f.Var(intList(&c.NUMANodes), "numa-node",
 		"NUMA `node` to spread the RAM tier over; repeatable (default: all nodes with CPUs and memory)")
-	f.Var(&c.StagingBytes, "staging", "default staging memory per engine; 0 means 1/8 of --ram, up to 64MiB")
+	f.Var(&c.StagingBytes, "staging",
+		"default staging memory per engine; 0 means 1/8 of --ram up to 64MiB, and more above 256GiB of --ram")
 	f.Var(&c.IndexBytes, "index-memory",
 		"memory limit of the block index; 0 means the largest of 512MiB, 1/32 of --ram and 1/4096 of all disks")
 
