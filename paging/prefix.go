@@ -132,14 +132,32 @@ func (l *Layout) UsablePrefix(first, blocks int, parts PartSet, have func(block 
 	return usable
 }
 
-// ChainStep returns the distance from a block to its parent: the fewest blocks per page among the parts that
-// need all their pages for every usable prefix to hit. The positions in between have pages at most now and then,
-// so a chain that ran through them would have gaps.
+// TrailingParts returns the parts that engines store only where a request can resume: the sliding windows and
+// recurrent states of a layout that also has full attention. It is empty for other layouts.
+func (l *Layout) TrailingParts() PartSet {
+	fullAttention, _ := l.classifyParts(l.AllParts())
+	if fullAttention.IsEmpty() {
+		return PartSet{}
+	}
+	return l.AllParts().Minus(fullAttention)
+}
+
+// PrefixStep returns the number of blocks of which the length of every usable prefix is a multiple.
+func (l *Layout) PrefixStep() int { return l.prefixGranularity(l.AllParts()) }
+
+// ChainStep returns the distance from a block to its parent: the fewest blocks per page among the parts of which
+// engines store every page. The positions in between have pages at most now and then, so a chain that ran through
+// them would have gaps.
+//
+// Those are the full-attention parts. In a layout without any, they are the parts whose window spans a PrefixStep.
 func (l *Layout) ChainStep() int {
-	granularity := l.prefixGranularity(l.AllParts())
-	step := granularity
+	fullAttention, _ := l.classifyParts(l.AllParts())
+	prefixStep := l.PrefixStep()
+	step := prefixStep
 	for i := range l.Parts {
-		if p := &l.Parts[i]; p.LastBlocks == 0 || int(p.LastBlocks) >= granularity {
+		p := &l.Parts[i]
+		hasEveryPage := fullAttention.Has(i) || (fullAttention.IsEmpty() && int(p.LastBlocks) >= prefixStep)
+		if hasEveryPage {
 			step = min(step, int(max(1, p.BlocksPerPage)))
 		}
 	}

@@ -51,6 +51,7 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"RefusesAForeignPrefix":     testStoreRefusesAForeignPrefix,
 	"PurgeWaitsForTheStore":     testStorePurgeWaitsForTheStore,
 	"ServesARAMOnlyNode":        testStoreServesARAMOnlyNode,
+	"RestoresWindows":           testStoreRestoresWindows,
 	"ServesDisklessMembers":     testStoreServesDisklessMembers,
 	"PurgeSkipsWaitingUploads":  testStorePurgeSkipsWaitingUploads,
 	"NeedsEveryPurge":           testStoreNeedsEveryPurge,

@@ -128,6 +128,9 @@ func (h *Hierarchy) Retain(
 	if err != nil {
 		return outcomes, err
 	}
+	if r.Priority > 0 {
+		h.keepLastWindow(ns, hashes)
+	}
 	for _, i := range waiting {
 		outcomes[i] = accepted
 	}

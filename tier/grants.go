@@ -185,6 +185,7 @@ func (c *catalog) holdGranted(b *block, seconds, until uint32) {
 		b.flags |= granted
 		l.copyOf(b).flags |= holdsGrant
 		l.updatePriority(b)
+		c.updateSpare(b)
 	}
 
 	g.seconds, g.until = max(g.seconds, seconds), max(g.until, until)
@@ -267,6 +268,7 @@ func (c *catalog) endGrant(b *block) {
 	l := c.holder(&g)
 	l.copyOf(b).flags &^= holdsGrant
 	l.updatePriority(b)
+	c.updateSpare(b)
 	c.unpin(l, b)
 }
 

@@ -55,8 +55,8 @@ const (
 	spilledIn                         // a peer spilled it to this node, and it has had no hit since
 
 	// The windowTracker maintains these for models with sliding-window attention.
-	interior     // far from the end of its chain, so its window pages are spare
-	continued    // it has a known successor
+	interior     // its window pages are superseded
+	resumable    // at the end of a prompt or a hit, so only a later request supersedes its window pages
 	beforeBranch // within one attention window before a point where chains diverge
 )
 

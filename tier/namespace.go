@@ -23,14 +23,20 @@ type namespace struct {
 	allParts       paging.PartSet
 	simpleLayout   bool     // one page per block and part, and no sliding window
 	step           int      // Layout.ChainStep
+	prefixStep     int      // Layout.PrefixStep
 	pageBytes      []uint32 // page size by part
 	slotBytes      []int64  // slot size by part: the page size rounded up to 4 KiB
 	blockSlotBytes int64    // sum of slotBytes
 
-	// The parts with a sliding window, and the longest window. They are only set if the layout also
-	// has full-attention parts.
+	// The parts with a sliding window or a recurrent state, and how many blocks keep them where a request
+	// may resume. That is the longest window and one prefixStep, because an audit resumes that much earlier.
+	// Both are only set if the layout also has full-attention parts.
 	windowedParts paging.PartSet
-	windowBlocks  int
+	keptBlocks    int
+
+	// Each TP rank reads and writes the same blocks, so only the calls with this part are counted. It is the
+	// first one that is not among windowedParts, since most calls leave those out.
+	countedPart int
 
 	// Guarded by the indexLock.
 	blocks   int    // index records, including dropped blocks that are still pinned
@@ -67,6 +73,9 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 		allParts:     ns.Layout.AllParts(),
 		simpleLayout: true,
 		step:         ns.Layout.ChainStep(),
+		prefixStep:   ns.Layout.PrefixStep(),
+
+		windowedParts: ns.Layout.TrailingParts(),
 	}
 
 	for i := range ns.Layout.Parts {
@@ -75,14 +84,11 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 		n.slotBytes = append(n.slotBytes, slotBytes(uint32(p.PageBytes)))
 		n.blockSlotBytes += n.slotBytes[i]
 		n.simpleLayout = n.simpleLayout && p.LastBlocks == 0 && p.BlocksPerPage == 1
-		if p.LastBlocks > 0 {
-			n.windowedParts = n.windowedParts.With(i)
-			n.windowBlocks = max(n.windowBlocks, int(p.LastBlocks))
+		if n.windowedParts.Has(i) {
+			n.keptBlocks = max(n.keptBlocks, int(p.LastBlocks)+n.prefixStep)
 		}
 	}
-	if n.windowedParts == n.allParts {
-		n.windowedParts, n.windowBlocks = paging.PartSet{}, 0
-	}
+	n.countedPart = n.attentionParts().PartAt(0)
 	return n
 }
 
@@ -102,9 +108,20 @@ func (n *namespace) locate(b *block, a policy.Access) policy.Access {
 	return a
 }
 
+// attentionParts returns the parts that the windowTracker does not track.
+func (n *namespace) attentionParts() paging.PartSet { return n.allParts.Minus(n.windowedParts) }
+
+// hasFirstWindow reports whether parts includes the first tracked one, whose TP rank stands for all.
+func (n *namespace) hasFirstWindow(parts paging.PartSet) bool {
+	return parts.Has(n.windowedParts.PartAt(0))
+}
+
+// roundToPrefix rounds a number of blocks down to a length that a usable prefix can have.
+func (n *namespace) roundToPrefix(blocks int) int { return blocks - blocks%n.prefixStep }
+
 // spareParts returns the parts of b that no request is likely to need; see windowTracker.
 func (n *namespace) spareParts(b *block) paging.PartSet {
-	if b.has(interior) {
+	if b.has(interior) && !b.has(granted) {
 		return n.windowedParts
 	}
 	return paging.PartSet{}

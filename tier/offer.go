@@ -18,6 +18,7 @@ import (
 //	spill      needs room soon      any peer           if admitted  evicts its copy first
 //	drain      is leaving           any peer           if admitted  counts the block as moved
 //	save       is about to write    a holder           no           stores nothing
+//	pass       serves a request     every holder       no           (gets none)
 //
 // # Duplicate
 //
@@ -50,6 +51,14 @@ import (
 // tells the engine that the promised blocks exist, and stores all others. It makes the same offer,
 // only for the sake of the use, when an engine reports a hit in its own cache (reportUse).
 //
+// # Pass
+//
+// A request on the sender has a prefix of which the receiver holds window pages or recurrent states
+// (reportPassLocked). The receiver keeps those at the prefix's end and takes the earlier ones for
+// superseded, as for a request of its own (RecordPass). It could not tell that from the sender's
+// reads, which show only the receiver's piece of the chain, and which a hit in an engine's own cache
+// does not make at all.
+//
 // # Invariants
 //
 //   - The sender relies on a peer's copy only after a promise. A claim in the directory is a hint.
@@ -70,6 +79,7 @@ const (
 	OfferSpill
 	OfferDrain
 	OfferSave
+	OfferPass
 )
 
 // MovesPages reports whether the receiver may read the blocks that it lacks.
@@ -83,7 +93,7 @@ type Offer struct {
 	Kind       OfferKind
 	Namespace  *paging.Namespace // must not be modified
 	Generation uint64
-	Parts      paging.PartSet // of every block
+	Parts      paging.PartSet // of every block; in a pass, each has some of them
 	Blocks     []OfferedBlock
 
 	// Horizon is that of the tenant on the sender; see policy.Horizon. A drain derives it from its
@@ -99,9 +109,14 @@ type Offer struct {
 	// IsOtherRank applies to a save, and means that it does not come from TP rank 0. Every TP rank
 	// saves the same blocks, so the receiver counts only the save of TP rank 0 as a use.
 	IsOtherRank bool
+
+	// PrefixBlocks and Resumes apply to a pass. The request has that many blocks of the chain, at least
+	// one. With Resumes, it computes the rest; otherwise it may have more.
+	PrefixBlocks int
+	Resumes      bool
 }
 
-// OfferedBlock is one block of an Offer. A save sets only Hash.
+// OfferedBlock is one block of an Offer. A save or a pass sets only Hash.
 type OfferedBlock struct {
 	Hash     paging.BlockHash
 	Parent   paging.BlockHash // zero if unknown

@@ -112,7 +112,7 @@ func (h *Hierarchy) openReader(id paging.NamespaceID, blocks []paging.BlockParts
 		if isUse {
 			h.mu.applyHit(hit{
 				block: blk, level: catalog.ram, now: ns.lastUsed, at: started,
-				remote: true, byPeer: true, otherRank: !want.Parts.Has(0),
+				remote: true, byPeer: true, otherRank: !want.Parts.Has(ns.countedPart),
 			})
 		}
 	}

@@ -21,7 +21,8 @@ type Peers interface {
 	// HasUnreachableHolder reports whether an unreachable peer claims part of a block. It does no I/O.
 	HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) bool
 	// AskToKeep offers the blocks of a save to the peers that claim them, and returns those that a healthy peer has
-	// promised to keep before ctx ended. The offer may exceed MaxOfferBlocks.
+	// promised to keep before ctx ended. The offer may exceed MaxOfferBlocks. It may also be a pass, which
+	// gets no promises.
 	AskToKeep(ctx context.Context, o Offer) []paging.BlockHash
 	// FetchRemote reads each page from a peer into its Dst. It calls done exactly once per page,
 	// from any goroutine, with the verified checksum or an error, and does not touch that Dst

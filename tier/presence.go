@@ -99,6 +99,12 @@ func (h *Hierarchy) RecordLookup(req FetchRequest, seen Prefix) error {
 		return err
 	}
 
+	// The report does not say how far the full-attention pages reach, here or on peers.
+	if f.readsWindows() && seen.UsableBlocks < len(f.rows) {
+		f.maxRows = len(f.rows)
+		f.planWithPeersLocked()
+	}
+
 	// The engine may have computed and stored the missing blocks since. They were misses anyway.
 	f.plannedRows = seen.UsableBlocks
 	for i := f.plannedRows; i < len(f.rows); i++ {

@@ -203,7 +203,7 @@ func (h *Hierarchy) endRefetchLocked(r *refetch, forget bool) {
 // releases the lock for each read.
 func (h *Hierarchy) refetchLocked(r *refetch) (failure paging.Reason) {
 	// Only the parts that every block needs can be read in windows.
-	parts := cmp.Or(r.ns.allParts.Minus(r.ns.windowedParts), r.ns.allParts)
+	parts := r.ns.attentionParts()
 	for r.arrived < len(r.hashes) && failure == paging.ReasonNone {
 		var read int
 		read, failure = h.refetchWindowLocked(r, r.arrived, parts, true /* windowed */)

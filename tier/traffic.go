@@ -21,7 +21,7 @@ import (
 //     before the fetch.
 //   - A miss counts in a lookup too, because an engine then fetches only the hits. Further lookups
 //     and one fetch that run into the same miss do not count it again.
-//   - TP ranks that read different parts of the same blocks count only in the call with part 0.
+//   - TP ranks that read different parts of the same blocks count only in one call; see namespace.countedPart.
 //   - Calls with FetchRequest.SkipHitStats, prefetches and migrations count no tokens.
 type Traffic struct {
 	HitTokens               [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
@@ -36,7 +36,7 @@ type Traffic struct {
 
 	Reads        int64 // lookups and fetches of any TP rank
 	ReadBytes    int64 // of the pages returned to any TP rank
-	Writes       int64 // calls of Reserve that include part 0
+	Writes       int64 // calls of Reserve by the first TP rank
 	WrittenBytes int64 // of the committed pages
 
 	// Evidence of misconfigured engines.
@@ -198,7 +198,7 @@ func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage waittime.Stage, w
 
 // countsTokens reports whether a request counts toward the hit and missed tokens; see Traffic.
 func countsTokens(req *FetchRequest, n *namespace) bool {
-	return !req.SkipHitStats && !req.Migration && n.partsOrAll(req.Parts).Has(0)
+	return !req.SkipHitStats && !req.Migration && n.partsOrAll(req.Parts).Has(n.countedPart)
 }
 
 // countHitsLocked counts the hits of one request, and the prefill time that they saved.
@@ -351,7 +351,7 @@ func (h *Hierarchy) countCommitLocked(n *namespace, b *block, row *reservationRo
 	// Forget any recorded miss: now that the block is stored, a later miss belongs to another prompt.
 	h.lookupMisses.find(h.catalog.index.hash(n.num, &b.hash), now, true /* remove */)
 
-	if b.position == 0 && row.parts.Has(0) && h.firstPages.add(t, row.sums[0], &b.hash) {
+	if b.position == 0 && row.parts.Has(n.countedPart) && h.firstPages.add(t, row.sums[0], &b.hash) {
 		t.RehashedPrompts++
 	}
 }

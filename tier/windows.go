@@ -1,31 +1,180 @@
 package tier
 
 import (
+	"iter"
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/internal/prompts"
 )
 
-// windowTracker finds the sliding-window pages that no request is likely to need.
+// windowTracker finds the window pages and recurrent states that no request is likely to need.
 //
-// Some models mix full-attention layers with sliding-window layers, which only attend to the last
-// few blocks (the window). Each kind is stored in its own pages. Reusing a prefix takes the
-// full-attention pages of all its blocks, but the window pages of only the last few. Window pages
-// are therefore useful where a later request may stop matching:
+// Some models mix full-attention layers with layers that attend only to the last few blocks (the
+// window), or that keep a recurrent state. Each kind is stored in its own pages, and this file calls
+// both of the latter window pages. Reusing a prefix takes the full-attention pages of all its
+// blocks, but the window pages of only the last few. Those are useful only where a later request
+// may resume, so two events supersede them:
 //
-//   - at the end of a chain, where the next turn of a conversation resumes;
-//   - at a branch point, such as the end of a shared system prompt;
-//   - at regular checkpoints, which limit the loss when a request branches somewhere new.
+//   - A later request passes them: it has a longer prefix already, from any node or from its
+//     engine's own cache (pass). windows_requests.go has the calls that show this.
+//   - Their own request writes a later window (slide). Some engines write every window that they
+//     compute, and a session's reply writes one with each flush. This spares the end of the prompt,
+//     because the next turn may not send the reply back as it was generated.
 //
-// All other blocks are marked as interior. Their window pages are spare, and the levels evict those
-// first. A wrong guess only costs a miss, which reveals the branch point.
+// Neither applies before a branch point, or before the end of a prefix that has a priority.
+//
+// A superseded block is marked as interior. Unless it has a grant or is in a handover, its window
+// pages are then spare, and the levels evict those first. A wrong guess costs one miss, which reveals
+// the branch point. The marks are hints: they are neither stored on disk nor copied with a block, and
+// the conversation's next request sets them again.
 //
 // Layouts in which every part has a window are not tracked. Their interior blocks would disappear
 // entirely, and with them the evidence of a branch. Guarded by the indexLock.
 type windowTracker struct {
 	catalog *catalog
 	ends    map[chainKey]chainEnds
+}
+
+// pass notes that a request has the first end blocks of a chain. blocks yields some of them, last to
+// first. resumes says that the request computes from there on; otherwise it may have more.
+func (w *windowTracker) pass(n *namespace, blocks iter.Seq[*block], end int, resumes bool) {
+	isBranchPoint := false
+	for b, isProtected := range w.withProtection(n, blocks) {
+		successors := end - 1 - int(b.position)
+		switch {
+		case successors < 0:
+			// The caller has named a block beyond the prefix, or at another position than its writer did.
+
+		case successors >= n.keptBlocks:
+			b.flags &^= resumable
+			w.setInterior(b, !isProtected)
+
+		case resumes:
+			// If the last block was superseded, another chain continues from it.
+			if successors == 0 && b.has(interior) {
+				isBranchPoint = true
+			}
+			if isBranchPoint {
+				b.flags |= beforeBranch
+			}
+			w.keep(b)
+
+		default:
+			// The request may be about to pass these too, so those that are spare stay so.
+			b.flags |= resumable
+		}
+	}
+}
+
+// slide notes that a request has written the window at the end of the first end blocks of its chain.
+// blocks yields some of them, last to first.
+func (w *windowTracker) slide(n *namespace, blocks iter.Seq[*block], end int) {
+	for b, isProtected := range w.withProtection(n, blocks) {
+		inLastWindow := int(b.position) >= end-n.keptBlocks
+		switch {
+		case inLastWindow || isProtected:
+			w.setInterior(b, false)
+		case !b.has(resumable):
+			w.setInterior(b, true)
+		}
+	}
+}
+
+// withProtection yields the blocks of a chain, last to first, and whether nothing may supersede each.
+// It marks those before a fork for good, since a later call may name them without the fork.
+func (w *windowTracker) withProtection(n *namespace, blocks iter.Seq[*block]) iter.Seq2[*block, bool] {
+	return func(yield func(*block, bool) bool) {
+		// Where the windows before the nearest fork and the nearest end of a priority begin.
+		forkFrom := maxPosition
+		priorityFrom := maxPosition
+
+		for b := range blocks {
+			position := int(b.position)
+			if b.has(forked) {
+				forkFrom = n.roundToPrefix(position+1) - n.keptBlocks
+			}
+			if w.endsPriority(b) {
+				priorityFrom = n.roundToPrefix(position+1) - n.keptBlocks
+			}
+
+			if position >= forkFrom {
+				b.flags |= beforeBranch
+			}
+			isProtected := b.has(beforeBranch) || position >= priorityFrom
+			if !yield(b, isProtected) {
+				return
+			}
+		}
+	}
+}
+
+// endsPriority reports whether b's priority may keep it for longer than the next block of its chain.
+//
+// If the next block has the same priority, the retained prefix has only grown. Keeping each of its
+// former ends would let a long conversation hold many times its size, at that priority.
+func (w *windowTracker) endsPriority(b *block) bool {
+	index := w.catalog.index
+	own := index.rank(b)
+	if own.priority == 0 || !index.isInChain(b) {
+		return false
+	}
+
+	child := index.childOf(b)
+	if child == nil {
+		return true
+	}
+	next := index.rank(child)
+	nextExpiresSooner := next.ttl.seconds != 0 && (own.ttl.seconds == 0 || next.ttl.seconds < own.ttl.seconds)
+	return next.priority < own.priority || nextExpiresSooner
+}
+
+// longPromptTokens is the length from which the vLLM connector saves a second window shortly before a
+// prompt's end, for the next question on the same document.
+const longPromptTokens = 8192
+
+// keepForPrompt keeps the window pages of b, a block of prompt p, if the next request may resume there.
+func (w *windowTracker) keepForPrompt(n *namespace, b *block, p *prompts.Prompt[blockRef]) {
+	position := int(b.position)
+	if branch := int(p.Branch); position < branch && position >= branch-n.keptBlocks {
+		b.flags |= beforeBranch
+		w.keep(b)
+	}
+
+	// A lookup leaves out the page with the prompt's last token, which may be complete too.
+	loadable := n.roundToPrefix(int(p.Length))
+	end := loadable + n.prefixStep
+	start := loadable - n.keptBlocks
+
+	// If a long prompt's two windows have a gap between them, no write slides over it. Otherwise they
+	// look like a single run, which is at most twice as long.
+	if end*int(n.spec.Layout.BlockTokens) >= longPromptTokens {
+		start -= n.keptBlocks
+	}
+	if position >= start && position < end {
+		w.keep(b)
+	}
+}
+
+// keep keeps the window pages of b until a later request passes it.
+func (w *windowTracker) keep(b *block) {
+	b.flags |= resumable
+	w.setInterior(b, false)
+}
+
+// setInterior records whether the window pages of b are superseded.
+func (w *windowTracker) setInterior(b *block, isInterior bool) {
+	if isInterior != b.has(interior) {
+		b.flags ^= interior
+		w.catalog.updateSpare(b)
+	}
+}
+
+// updateSpare tells the levels that the result of spareParts may have changed for b.
+func (c *catalog) updateSpare(b *block) {
+	for _, l := range c.levels {
+		l.updateSpare(b)
+	}
 }
 
 // chainKey identifies the end of a chain, though not always uniquely. Engines write a chain in steps
@@ -48,47 +197,50 @@ type chainEnds struct {
 const (
 	maxChainKeys    = 1024
 	maxBlocksPerKey = 4096
-
-	// A checkpoint is kept every checkpointWindows windows, but no more often than every
-	// minCheckpointBlocks blocks.
-	checkpointWindows   = 16
-	minCheckpointBlocks = 128
 )
 
 // recordWrite notes that parts of consecutive blocks of prompt p, which may be nil, are being written
-// from position first on. blocks has a zero entry for each one that is not stored.
+// from position first on. blocks has a zero entry for each one that is not stored. parent is the block
+// before them, or zero if that is unknown.
 func (w *windowTracker) recordWrite(
 	n *namespace,
 	first int,
 	parts paging.PartSet,
+	parent blockRef,
 	blocks []blockRef,
 	p *prompts.Prompt[blockRef],
 ) {
+	if !parts.Overlaps(n.windowedParts) {
+		return
+	}
+	index := w.catalog.index
+	if p != nil {
+		for b := range index.resolveBackward(blocks) {
+			w.keepForPrompt(n, b, p)
+		}
+	}
+
 	// Each TP rank writes the same blocks. Follow only one of them.
-	if !parts.Has(n.windowedParts.PartAt(0)) {
+	if !n.hasFirstWindow(parts) {
 		return
 	}
 
-	index, end := w.catalog.index, first+len(blocks)
-	startKey, endKey := newChainKey(n, first), newChainKey(n, end)
+	end := first + len(blocks)
+	startKey := newChainKey(n, first)
+	endKey := newChainKey(n, end)
 	if p != nil {
 		startKey.prompt = p.Number
 		if endKey.length < int(p.Length)/n.step {
 			endKey.prompt = p.Number
 		}
-
-		// The previous turn keeps its window until the next fetch, in case this turn is regenerated.
-		if parent := index.resolve(p.Parent); parent != nil {
-			parent.flags |= continued
-		}
 	}
 
 	// This write continues one of the chains that end at its first position. If that is the last
 	// such chain, their final windows are no longer at an end and are reclassified too.
-	ends, head := w.ends[startKey], index.resolve(blocks[0])
+	ends := w.ends[startKey]
+	isOtherChain := parent != blockRef{} && len(ends.blocks) > 0 && !slices.Contains(ends.blocks, parent)
 	switch {
-	case head != nil && head.parent != blockRef{} && len(ends.blocks) > 0 && !slices.Contains(ends.blocks, head.parent):
-		// Its parent shows that it belongs to another chain.
+	case isOtherChain:
 	case ends.chains > 1:
 		w.ends[startKey] = chainEnds{chains: ends.chains - 1, blocks: ends.blocks}
 	default:
@@ -96,30 +248,20 @@ func (w *windowTracker) recordWrite(
 		delete(w.ends, startKey)
 	}
 
-	// Blocks within one window of the new end keep their window pages. The others are interior.
-	var lastWindow []blockRef
-	for _, ref := range blocks {
-		b := index.resolve(ref)
-		if b == nil {
-			continue
-		}
+	end = n.roundToPrefix(end)
+	w.slide(n, index.resolveBackward(blocks), end)
 
-		successors := endKey.length*n.step - 1 - int(b.position)
-		if successors > 0 {
-			b.flags |= continued
-		}
-		if successors < n.windowBlocks {
-			lastWindow = append(lastWindow, ref)
-		}
-		w.setInterior(b, successors >= n.windowBlocks)
-	}
+	lastWindow := slices.DeleteFunc(blocks, func(ref blockRef) bool {
+		b := index.resolve(ref)
+		return b == nil || int(b.position) < end-n.keptBlocks
+	})
 	w.addEnd(endKey, lastWindow)
 }
 
 // addEnd records one more chain that a write may continue.
 func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
 	// Bound the map by clearing it. The only cost is that the forgotten chains keep their window
-	// pages until their next fetch.
+	// pages until their next request.
 	if w.ends == nil || len(w.ends) >= maxChainKeys {
 		w.ends = make(map[chainKey]chainEnds)
 	}
@@ -132,22 +274,14 @@ func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
 	w.ends[key] = ends
 }
 
-// setInterior records whether b is further than a window from the end of its chain. Blocks just
-// before a checkpoint or a branch point never become interior.
-func (w *windowTracker) setInterior(b *block, isInterior bool) {
-	n := w.catalog.index.namespaceOf(b)
-	window := max(n.windowBlocks, n.step)
-	interval := max(checkpointWindows*window, minCheckpointBlocks)
-	beforeCheckpoint := int(b.position)%interval >= interval-window
-	if beforeCheckpoint || b.has(beforeBranch) {
-		isInterior = false
-	}
-	if isInterior == b.has(interior) {
-		return
-	}
-
-	b.flags ^= interior
-	for _, l := range w.catalog.levels {
-		l.updateSpare(b)
+// resolveBackward yields those of the blocks that still exist, last to first.
+func (idx *index) resolveBackward(refs []blockRef) iter.Seq[*block] {
+	return func(yield func(*block) bool) {
+		for _, ref := range slices.Backward(refs) {
+			b := idx.resolve(ref)
+			if b != nil && !yield(b) {
+				return
+			}
+		}
 	}
 }

@@ -19,6 +19,9 @@ import (
 //	drain                    true   true   any         its idle time
 //	save                     false  false  0           0
 //	save by another TP rank  false  false  0           otherRankIdle
+//	pass                     false  false  0           otherRankIdle
+//
+// Only a pass has prefix_blocks. Release 0.3 ignores that field, and makes promises on which nobody relies.
 //
 // Duplicates that were used just now, on a node without a horizon, are thus decoded as a save. That
 // is harmless as long as the receiver answers both kinds alike.
@@ -38,6 +41,8 @@ func encodeOffer(o *tier.Offer) *kvtierv1.OfferBlocksRequest {
 		Drain:         o.Kind == tier.OfferDrain,
 		MaxAgeSeconds: o.Limits.MaxAgeSeconds,
 		RamOnly:       o.Limits.RAMOnly,
+		PrefixBlocks:  uint32(o.PrefixBlocks),
+		Resumes:       o.Resumes,
 	}
 	for i := range o.Blocks {
 		b := &o.Blocks[i]
@@ -48,7 +53,7 @@ func encodeOffer(o *tier.Offer) *kvtierv1.OfferBlocksRequest {
 			IdleMs:     uint64(b.Idle.Milliseconds()),
 			Hits:       uint32(b.Hits),
 		}
-		if o.IsOtherRank {
+		if o.IsOtherRank || o.Kind == tier.OfferPass {
 			encoded.IdleMs = uint64(otherRankIdle.Milliseconds())
 		}
 
@@ -68,6 +73,8 @@ func decodeOfferKind(req *kvtierv1.OfferBlocksRequest) tier.OfferKind {
 		return tier.OfferDrain
 	case req.GetSpill():
 		return tier.OfferSpill
+	case req.GetPrefixBlocks() > 0:
+		return tier.OfferPass
 	case req.GetHorizonMs() > 0:
 		return tier.OfferDuplicate
 	case allIdleFor(req, 0), allIdleFor(req, otherRankIdle):
@@ -108,6 +115,9 @@ func decodeOffer(kind tier.OfferKind, ns *paging.Namespace, req *kvtierv1.OfferB
 		Horizon:     decodeMillis(req.GetHorizonMs()),
 		Limits:      tier.Limits{MaxAgeSeconds: req.GetMaxAgeSeconds(), RAMOnly: req.GetRamOnly()},
 		IsOtherRank: kind == tier.OfferSave && allIdleFor(req, otherRankIdle),
+
+		PrefixBlocks: int(req.GetPrefixBlocks()),
+		Resumes:      req.GetResumes(),
 	}
 	for _, b := range req.GetBlocks() {
 		if len(b.GetBlockHash()) != paging.HashBytes || len(b.GetParentHash()) != paging.HashBytes {

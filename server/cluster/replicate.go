@@ -97,24 +97,51 @@ func (n *Node) PullFrom(
 	first uint32,
 	hashes []paging.BlockHash,
 ) (reasons []paging.Reason, err error) {
-	for chunk := range slices.Chunk(hashes, MaxCallBlocks) {
-		req := &kvtierv1.PullBlocksRequest{
-			Namespace:   paging.EncodeNamespace(ns),
-			BlockHashes: paging.PackHashes(chunk),
-			Parts:       ns.Layout.AllParts().Words(),
-			Tier:        kvtierv1.Tier_TIER_RAM,
-			Purpose:     kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
-		}
-		for i := range chunk {
-			req.Positions = append(req.Positions, first+uint32(len(reasons)+i))
-		}
+	parts := slices.Repeat([]paging.PartSet{ns.Layout.AllParts()}, len(hashes))
 
-		resp, err := peerService{node: n}.pullBlocks(ctx, source, req, nil)
+	// A block arrives with all of the requested parts or with none, and most have no window pages or states.
+	if trailing := ns.Layout.TrailingParts(); !trailing.IsEmpty() {
+		held, _, err := n.QueryStoredParts(ctx, source, ns.ID(), hashes)
 		if err != nil {
 			return nil, err
 		}
-		for _, r := range resp.GetReasons() {
-			reasons = append(reasons, paging.Reason(r))
+		for i := range parts {
+			lacking := ns.Layout.PagesAt(int(first)+i, trailing).Minus(held[i])
+			parts[i] = parts[i].Minus(lacking)
+		}
+	}
+
+	// A pull has one set of parts. Group the blocks by theirs, in the order of first appearance.
+	var sets []paging.PartSet
+	rowsOf := map[paging.PartSet][]int{}
+	for i, set := range parts {
+		if rowsOf[set] == nil {
+			sets = append(sets, set)
+		}
+		rowsOf[set] = append(rowsOf[set], i)
+	}
+
+	reasons = make([]paging.Reason, len(hashes))
+	for _, set := range sets {
+		for rows := range slices.Chunk(rowsOf[set], MaxCallBlocks) {
+			req := &kvtierv1.PullBlocksRequest{
+				Namespace: paging.EncodeNamespace(ns),
+				Parts:     set.Words(),
+				Tier:      kvtierv1.Tier_TIER_RAM,
+				Purpose:   kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
+			}
+			for _, i := range rows {
+				req.BlockHashes = append(req.BlockHashes, hashes[i][:]...)
+				req.Positions = append(req.Positions, first+uint32(i))
+			}
+
+			resp, err := peerService{node: n}.pullBlocks(ctx, source, req, nil)
+			if err != nil {
+				return nil, err
+			}
+			for k, r := range resp.GetReasons() {
+				reasons[rows[k]] = paging.Reason(r)
+			}
 		}
 	}
 	return reasons, nil

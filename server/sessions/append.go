@@ -108,6 +108,7 @@ func (s *Service) Append(
 		s.appends.Add(1)
 		s.appendedBlocks.Add(int64(len(added)))
 		s.retainBlocks(rec, added)
+		s.supersedeFlushes(rec, state.chain)
 	} else if len(hashes) > 0 {
 		// An append that only repeats known hashes still goes through the log, because another node
 		// may have just closed the session.

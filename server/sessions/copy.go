@@ -211,6 +211,7 @@ func (m *migrator) findMissingIn(
 	// Offer the target the parts that this node stores of each block. It replies with those that it
 	// lacks.
 	all := ns.Layout.AllParts()
+	trailing := ns.Layout.TrailingParts()
 	localParts := make([]paging.PartSet, len(hashes))
 	lookup := m.tier.StoredParts
 	if skipUnreadable {
@@ -221,8 +222,14 @@ func (m *migrator) findMissingIn(
 		// The target pulls only the pages of this position. An engine may have stored the block at another.
 		parts = ns.Layout.PagesAt(first+i, parts)
 		localParts[i] = parts
-		if parts.IsEmpty() { // perhaps another node has it
+
+		switch {
+		case parts.IsEmpty(): // perhaps another node has it
 			parts = ns.Layout.PagesAt(first+i, all)
+		case !trailing.IsEmpty():
+			// Window pages and states are stored apart from the rest of their block, so another node may
+			// have just those, or all but those.
+			parts = parts.Union(ns.Layout.NeededParts(first+len(hashes), first+i, all))
 		}
 		missing.blocks[i] = cluster.Block{Namespace: ns, Hash: hashes[i], Parts: parts, Position: uint32(first + i)}
 	})
@@ -245,7 +252,7 @@ func (m *migrator) findMissingIn(
 	for i := range missing.blocks {
 		switch {
 		case missing.parts[i].IsEmpty():
-		case localParts[i].IsEmpty():
+		case !localParts[i].Contains(missing.parts[i]):
 			absent = append(absent, i)
 		default:
 			missing.rows = append(missing.rows, i)
@@ -267,11 +274,14 @@ func (m *migrator) findMissingIn(
 	}
 
 	for _, i := range absent {
-		missing.parts[i] = missing.parts[i].Intersect(elsewhere[i])
-		if missing.parts[i].IsEmpty() {
-			missing.unavailable = append(missing.unavailable, i)
-		} else {
+		// A block is complete without window pages or states, which engines save for only a few.
+		required := missing.parts[i].Minus(trailing)
+		missing.parts[i] = missing.parts[i].Intersect(localParts[i].Union(elsewhere[i]))
+		switch {
+		case !missing.parts[i].IsEmpty():
 			missing.rows = append(missing.rows, i)
+		case !required.IsEmpty() && localParts[i].IsEmpty():
+			missing.unavailable = append(missing.unavailable, i)
 		}
 	}
 

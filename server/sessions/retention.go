@@ -105,6 +105,17 @@ func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 	}
 }
 
+// supersedeFlushes lets the tiers evict the window pages or states that an append to chain has made useless.
+func (e *env) supersedeFlushes(rec *dirstate.Session, chain *paging.SessionChain) {
+	length := chain.End().Blocks
+	for _, ns := range e.familyIDs(rec) {
+		e.tier.RecordFlush(ns, int(length), func(first int) []paging.BlockHash {
+			hashes, _ := chain.Hashes(uint64(first), length) // fails only beyond the chain's end
+			return hashes
+		})
+	}
+}
+
 // applyRetention sets the retention of a session's local blocks.
 func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, hashes []paging.BlockHash) {
 	retention := toTierRetention(r)

@@ -914,7 +914,12 @@ type OfferBlocksRequest struct {
 	// Drain only: the tenant's maximum age on the caller, or 0. A laxer receiver would not get the pages.
 	MaxAgeSeconds uint32 `protobuf:"varint,8,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
 	// Drain only: likewise, whether the tenant is RAM-only.
-	RamOnly       bool `protobuf:"varint,9,opt,name=ram_only,json=ramOnly,proto3" json:"ram_only,omitempty"`
+	RamOnly bool `protobuf:"varint,9,opt,name=ram_only,json=ramOnly,proto3" json:"ram_only,omitempty"`
+	// If not 0, the caller wants no promise. It reports that a request has this many blocks of the listed blocks'
+	// chain, which supersedes the window pages and recurrent states before the end of that prefix.
+	PrefixBlocks uint32 `protobuf:"varint,10,opt,name=prefix_blocks,json=prefixBlocks,proto3" json:"prefix_blocks,omitempty"`
+	// With prefix_blocks: the request computes everything after that prefix.
+	Resumes       bool `protobuf:"varint,11,opt,name=resumes,proto3" json:"resumes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1008,6 +1013,20 @@ func (x *OfferBlocksRequest) GetMaxAgeSeconds() uint32 {
 func (x *OfferBlocksRequest) GetRamOnly() bool {
 	if x != nil {
 		return x.RamOnly
+	}
+	return false
+}
+
+func (x *OfferBlocksRequest) GetPrefixBlocks() uint32 {
+	if x != nil {
+		return x.PrefixBlocks
+	}
+	return 0
+}
+
+func (x *OfferBlocksRequest) GetResumes() bool {
+	if x != nil {
+		return x.Resumes
 	}
 	return false
 }
@@ -3597,7 +3616,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x06grants\x18\b \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06grants\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
-	"\areasons\x18\x02 \x01(\fR\areasons\"\xa7\x02\n" +
+	"\areasons\x18\x02 \x01(\fR\areasons\"\xe6\x02\n" +
 	"\x12OfferBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\x1e\n" +
 	"\n" +
@@ -3610,7 +3629,10 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05spill\x18\x06 \x01(\bR\x05spill\x12\x14\n" +
 	"\x05drain\x18\a \x01(\bR\x05drain\x12&\n" +
 	"\x0fmax_age_seconds\x18\b \x01(\rR\rmaxAgeSeconds\x12\x19\n" +
-	"\bram_only\x18\t \x01(\bR\aramOnly\"\xcd\x01\n" +
+	"\bram_only\x18\t \x01(\bR\aramOnly\x12#\n" +
+	"\rprefix_blocks\x18\n" +
+	" \x01(\rR\fprefixBlocks\x12\x18\n" +
+	"\aresumes\x18\v \x01(\bR\aresumes\"\xcd\x01\n" +
 	"\fOfferedBlock\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1f\n" +

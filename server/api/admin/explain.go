@@ -156,7 +156,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 			func(i int) paging.PartSet { return evidence.reachable[i] }),
 	)
 	for i := range hashes {
-		b := evidence.verdict(i)
+		b := evidence.verdict(i, int(out.UsableBlocks))
 		b.BlockHash = hashes[i][:]
 		if !evidence.missedAt.IsZero() {
 			b.AtMiss = evidence.verdictAtMiss(i, b)
@@ -587,9 +587,14 @@ func (e *blockEvidence) handover(i int) string {
 	return ", handed over by " + e.handedOverBy[i]
 }
 
-// verdict explains block i. The cases are ordered from best to worst.
-func (e *blockEvidence) verdict(i int) *kvtierv1.BlockExplanation {
+// verdict explains block i of a chain with the given usable prefix. The cases are ordered from best to worst.
+func (e *blockEvidence) verdict(i, usableBlocks int) *kvtierv1.BlockExplanation {
 	required := e.ns.Layout.PagesAt(i, e.ns.Layout.AllParts())
+	if i < usableBlocks {
+		// A hit reads window pages and states only at its end, so the others are not missing.
+		required = e.ns.Layout.NeededParts(usableBlocks, i, required)
+	}
+
 	b := &kvtierv1.BlockExplanation{Nodes: e.holders[i]}
 	result := func(v kvtierv1.Verdict, format string, args ...any) *kvtierv1.BlockExplanation {
 		b.Verdict = v
@@ -612,6 +617,8 @@ func (e *blockEvidence) verdict(i int) *kvtierv1.BlockExplanation {
 			strings.Join(e.holders[i], " and "),
 			e.handover(i),
 		)
+	case i < usableBlocks && required.IsEmpty():
+		return result(kvtierv1.Verdict_VERDICT_HIT_HERE, "the hit needs no page of it")
 	case !e.unclaimed[i].parts.IsEmpty() && e.reachable[i].Union(e.unclaimed[i].parts).Contains(required):
 		reason := "the claim is pending"
 		if e.unclaimed[i].permanent {

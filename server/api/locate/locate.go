@@ -122,7 +122,7 @@ func (l *Locator) Locate(
 	}
 
 	prefixLen := func(held []paging.PartSet) int {
-		return ns.Layout.UsablePrefix(0, len(hashes), parts, func(i int) paging.PartSet { return held[i] })
+		return ns.Layout.UsablePrefix(0, len(held), parts, func(i int) paging.PartSet { return held[i] })
 	}
 
 	holdings := l.findHoldings(ctx, id, hashes, claimsOnly)
@@ -144,7 +144,7 @@ func (l *Locator) Locate(
 		}
 
 		if h.Tiers != nil {
-			prefix.Tiers = prefixByTier(h.Tiers[:blocks])
+			prefix.Tiers = prefixByTier(h.Tiers[:blocks], func(n int) int { return prefixLen(h.Parts[:n]) })
 		}
 
 		for i := range union {
@@ -160,14 +160,18 @@ func (l *Locator) Locate(
 	return resp, nil
 }
 
-// prefixByTier returns, for each tier, how many leading blocks are in that tier or a faster one. It
-// omits tiers for which that is zero. slowest holds the slowest tier of each block.
-func prefixByTier(slowest []paging.Tier) (out []*kvtierv1.TierBlocks) {
+// prefixByTier returns, for each tier, the usable prefix that is in that tier or a faster one. It
+// omits tiers for which that is empty. slowest holds the slowest tier of each block, and usableWithin
+// returns the usable prefix among a number of leading blocks.
+func prefixByTier(slowest []paging.Tier, usableWithin func(blocks int) int) (out []*kvtierv1.TierBlocks) {
 	for t := paging.TierHBM; t <= paging.TierNVMe; t++ {
 		n := slices.IndexFunc(slowest, func(s paging.Tier) bool { return s > t })
 		if n < 0 {
 			n = len(slowest)
 		}
+
+		// A shorter prefix needs the window pages or the state at its own end.
+		n = usableWithin(n)
 		if n > 0 {
 			out = append(out, &kvtierv1.TierBlocks{Tier: kvtierv1.Tier(t), Blocks: uint32(n)})
 		}

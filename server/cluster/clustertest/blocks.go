@@ -36,7 +36,7 @@ func (n *Node) Write(hashes []paging.BlockHash, first int, contents func(paging.
 	n.Save(tier.ReserveRequest{Hashes: hashes, FirstBlock: first, Local: true}, contents)
 }
 
-// Save is like Write, with the blocks and options of req.
+// Save is like Write, with the blocks and options of req. All parts of a block get the same contents.
 func (n *Node) Save(req tier.ReserveRequest, contents func(paging.NamespaceID, paging.BlockHash) []byte) {
 	n.env.T.Helper()
 	ctx := context.Background()
@@ -55,7 +55,8 @@ func (n *Node) Save(req tier.ReserveRequest, contents func(paging.NamespaceID, p
 		var rows []tier.CommitRow
 		for i, outcome := range outcomes {
 			if outcome == paging.OutcomeGranted {
-				rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{contents(req.Namespace, chunk[i])}})
+				pages := slices.Repeat([][]byte{contents(req.Namespace, chunk[i])}, max(req.Parts.Len(), 1))
+				rows = append(rows, tier.CommitRow{Row: i, Src: pages})
 			}
 		}
 

@@ -29,6 +29,7 @@ type promptEntry struct {
 type Prompt[Ref any] struct {
 	Number  uint32
 	Length  int32            // in blocks
+	Branch  int32            // length of a shared prefix that lacked its window pages or states; else 0
 	Started uint32           // Unix seconds
 	Parent  Ref              // the last block that was already stored
 	Written paging.BlockHash // the last block reserved so far
