@@ -150,7 +150,7 @@ func TestDrainOfAFullBusyCluster(t *testing.T) {
 	for name, c := range fullClusters {
 		for _, hasSessions := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, sessions %v", name, hasSessions), func(t *testing.T) {
-				if hasSessions != (c.quota == tier.Quota{}) {
+				if !hasSessions || c.quota != (tier.Quota{}) {
 					testutil.SkipIfShort(t)
 				}
 				c.run(t, 3, func(t *testing.T, tc *testCluster) {
