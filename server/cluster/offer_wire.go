@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
@@ -19,9 +20,9 @@ import (
 //	drain                    true   true   any         its idle time
 //	save                     false  false  0           0
 //	save by another TP rank  false  false  0           otherRankIdle
-//	pass                     false  false  0           otherRankIdle
+//	pass                     false  false  0           0
 //
-// Only a pass has prefix_blocks. Release 0.3 ignores that field, and makes promises on which nobody relies.
+// Only a pass has prefix_blocks.
 //
 // Duplicates that were used just now, on a node without a horizon, are thus decoded as a save. That
 // is harmless as long as the receiver answers both kinds alike.
@@ -29,6 +30,9 @@ import (
 // otherRankIdle encodes tier.Offer.IsOtherRank. Release 0.3 takes it for a real idle time, which is
 // too long to count as a recent use.
 const otherRankIdle = 30 * 24 * time.Hour
+
+// passVersion is the cluster version from which nodes send passes. Release 0.3 would take one for a save.
+const passVersion release.Version = 0x0004
 
 // encodeOffer returns the request that makes an offer.
 func encodeOffer(o *tier.Offer) *kvtierv1.OfferBlocksRequest {
@@ -53,7 +57,7 @@ func encodeOffer(o *tier.Offer) *kvtierv1.OfferBlocksRequest {
 			IdleMs:     uint64(b.Idle.Milliseconds()),
 			Hits:       uint32(b.Hits),
 		}
-		if o.IsOtherRank || o.Kind == tier.OfferPass {
+		if o.IsOtherRank {
 			encoded.IdleMs = uint64(otherRankIdle.Milliseconds())
 		}
 
