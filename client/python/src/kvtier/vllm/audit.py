@@ -209,7 +209,11 @@ class Auditor:
             return None
 
         tables = self._manager.get_blocks(request.request_id).blocks
-        blocks = {group.index: group.block_ids(tables[group.index], audit.first, audit.end) for group in self._groups}
+        blocks = {}
+        for group in self._groups:
+            # If a window is shorter than the audited block, the pages before it are not stored.
+            first = max(audit.first, audit.end - group.last_blocks) if group.last_blocks else audit.first
+            blocks[group.index] = [0] * (first - audit.first) + group.block_ids(tables[group.index], first, audit.end)
         self._comparing[request.request_id] = self._computing.pop(request.request_id)
         return LoadJob(
             request.request_id,
