@@ -79,9 +79,9 @@ test-vllm-releases: build $(PINNED)/ready ## Check each supported vLLM release's
 # One seed, or a range. Each takes about two seconds.
 SEEDS ?= 0-29
 
-test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads and batching, and random traffic from SEEDS
+test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads, windows and batching, and random traffic from SEEDS
 	KVTIER_SEEDS=$(SEEDS) $(call wheel-pytest,$(PINNED)) -rfx \
-		$(addprefix client/python/tests/engine_vllm_,stalls.py shared_loads.py batching.py random.py)
+		$(addprefix client/python/tests/engine_vllm_,stalls.py shared_loads.py windows.py batching.py random.py)
 
 # These run the CUDA build of PyTorch on a recording CUDA runtime, which must be loaded first.
 test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, and their waits for the device
@@ -92,7 +92,8 @@ test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM conn
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_sglang_budgets.py
 
-# The replays with nodes of 1 GiB take several minutes, so .ci/run leaves them out.
+# The replays with nodes of 1 GiB take several minutes, and so do the costs of all models' saves. .ci/run leaves
+# them out, except for DeepSeek-V4's costs.
 test-shapes: build $(PINNED)/ready ## Test public models at their real size, and the hits of recurrent hybrids
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_vllm_shapes.py

@@ -1,27 +1,32 @@
 """Tests the connector with public models at their real size, on vLLM's CUDA platform.
 
-It also keeps the table in docs/reference/models.md true. A failure prints the row that the page should have.
+It also keeps the tables in docs/reference/models.md true. A failure prints the row that the page should have.
 """
 
 from __future__ import annotations
 
-from engine_vllm_cuda import CudaEngine, select_gpu  # isort: split
+from engine_vllm_cuda import CudaEngine, CudaWorker, select_gpu  # isort: split
 
 import contextlib
 import dataclasses
 import json
 import random
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
+from engine_vllm_budgets import counting, finish_saves
 from engine_vllm_sim import WrongPageError
 from launcher import ROOT, Nodes
 from model_shapes import DEEPSEEK_V4, FP8, MODELS, MTP, QWEN3_5, QWEN3_DFLASH, Model
 from vllm.config import multimodal
 
-from kvtier.vllm import compat
+from kvtier._integration.loader import Loader
+from kvtier._transport.connection import Connection
+from kvtier.vllm import compat, windows
 
 Start = Callable[..., CudaEngine]
 each_model = pytest.mark.parametrize("model", MODELS, ids=lambda model: model.name)
@@ -32,7 +37,7 @@ SMALL_V4 = Model("", "B200", DEEPSEEK_V4 | {"num_hidden_layers": 4, "compress_ra
 def start(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """A factory of engines, which share one node."""
     monkeypatch.setattr("kvtier._integration.saver._RESERVE_TIMEOUT", 60)  # a busy machine must not skip saves
-    node = nodes(ram="8GiB")
+    node = nodes(ram="8GiB", staging="64MiB")
 
     def checkpoint(name: str, config: dict[str, Any]) -> str:
         (tmp_path / name).mkdir(exist_ok=True)
@@ -76,8 +81,11 @@ def documented_row(model: Model, engine: CudaEngine, saved: float) -> str:
         for name, value in model.flags.items()
     ]
     hits, size = f"{scheduler._alignment * layout.block_tokens:,}", f"{saved:.1f} KiB"
+    lasting = sum(part.page_bytes / part.blocks_per_page for part in layout.parts if not part.last_blocks)
+    if windows.sparse_groups(scheduler._groups):
+        window = sum(part.page_bytes * part.last_blocks / part.blocks_per_page for part in layout.parts)
+        size = f"{lasting / layout.block_tokens / 1024:.1f} KiB, and {window / 2**20:.1f} MiB per window"
     if scheduler._matcher.has_partial_blocks:
-        lasting = sum(part.page_bytes / part.blocks_per_page for part in layout.parts if not part.last_blocks)
         hits += f"; {layout.block_tokens} at a prompt's end"
         size = f"{lasting / layout.block_tokens / 1024:.1f} KiB"
         size += f", and {sum(part.page_bytes for part in layout.parts) >> 20} MiB per prompt"
@@ -96,6 +104,72 @@ def test_model_hits_within_its_budget(start: Start, model: Model) -> None:
     assert row in (ROOT / "docs/reference/models.md").read_text().splitlines(), row
 
 
+class SaveCosts:
+    """Counts the RPCs of an engine's workers. Each step waits for its saves, so no two jobs share a call."""
+
+    def __init__(self, engine: CudaEngine, patch: pytest.MonkeyPatch) -> None:
+        self._engine = engine
+        self._calls: Counter[bytes] = Counter()
+        for name in ("call", "unary"):
+            patch.setattr(Connection, name, counting(getattr(Connection, name), self._calls))
+
+    def rpcs(self, tokens: list[int], new: int, params: Any = None) -> int:
+        """Serve a request, and return the calls of the worker that has made the most."""
+        self._calls.clear()
+        self._engine.add(tokens, new, params)
+        while self._engine.scheduler.has_requests():
+            self._engine.step()
+            finish_saves(self._engine)
+        return max(self._calls[worker.connector.worker.link.client.attachment] for worker in self._engine.workers)
+
+    def rpcs_per_decode_step(self, token: int, params: Any = None) -> float:
+        """Return the mean for 256 running requests, each with a reply of 1,024 tokens."""
+        return self.rpcs([token] * 3, 1024, params) / 1024 * 256
+
+
+def sample_only(_: CudaWorker, sequence: Any, tokens: int, drafts: Any) -> list[int]:
+    """Replaces the forward pass."""
+    return [7] if sequence.computed + tokens >= len(sequence.digests) else []
+
+
+@each_model
+def test_cost_of_saves(start: Start, monkeypatch: pytest.MonkeyPatch, model: Model) -> None:
+    """The documented figures are the budgets. Other tests check the bytes, so no worker computes or copies any."""
+    monkeypatch.setattr("engine_vllm_cuda._CACHE_BYTES", 8 << 30)
+    engine = start(model, max_model_len=model.long_prompt + 200, max_num_batched_tokens=8192)
+    monkeypatch.setattr(CudaWorker, "_compute", sample_only)
+    monkeypatch.setattr(CudaWorker, "receive", lambda _, step: step)
+    monkeypatch.setattr("kvtier._integration.nans.PageCheck.find_faults", lambda _, addresses: addresses == 0)
+    for method in ("load", "save"):
+        monkeypatch.setattr(f"kvtier._integration.blocks.HostCopier.{method}", lambda *_, **__: None)
+    engine.run([500], new=1)  # sends the layout
+    for worker in engine.workers:
+        worker.connector.worker.link.namespace()  # its registration is no part of a save
+    costs = SaveCosts(engine, monkeypatch)
+
+    rpcs = costs.rpcs(prompt(model.long_prompt), new=1)
+    mib = engine.metric("saved_bytes") / 2**20
+    decoding = costs.rpcs_per_decode_step(501)
+    with_sessions = costs.rpcs_per_decode_step(502, {"kvtier": {"session": "chat"}})
+    assert engine.metric("skipped_blocks") == 0
+
+    if model.config is DEEPSEEK_V4:
+        assert mib <= 850
+        assert rpcs <= 120
+        assert decoding <= 2
+        check_size_of_long_load(engine, model.long_prompt)
+    row = f"| {model.name} | {model.long_prompt:,} | {mib:,.0f} | {rpcs} | {decoding:.2f} | {with_sessions:.2f} |"
+    assert row in (ROOT / "docs/reference/models.md").read_text().splitlines(), row
+
+
+def check_size_of_long_load(engine: CudaEngine, tokens: int) -> None:
+    with mock.patch.object(Loader, "submit", autospec=True, side_effect=Loader.submit) as submit:
+        assert engine.run(prompt(tokens), new=1) == [tokens // 256 * 256]
+    job = submit.call_args.args[1]
+    assert all(any(ids) for ids in zip(*job.blocks.values(), strict=True)), "a hash has no page"
+    assert len(job.hashes) < 500
+
+
 @each_model
 def test_model_hits_with_another_block_size(start: Start, model: Model) -> None:
     save_and_load(start(model, block_size=model.other_block_size), model.tokens)
@@ -112,12 +186,14 @@ def test_pages_without_their_padding_are_wrong_and_never_shared(start: Start, mo
     assert old_default.run(prompt(520)) + start(SMALL_V4).run(prompt(520)) == [0, 512]
 
 
-def test_skipped_window_pages_cost_no_hit(start: Start) -> None:
+def test_skipped_window_pages_cost_only_the_first_deep_fork(start: Start) -> None:
     engine = start(dataclasses.replace(SMALL_V4, tokens=1024))
     request = engine.add(prompt(880), new=150)
     engine.drain()
-    for shared in (1024, 768, 512, 256):
+    for shared in (1024, 768, 512):
         assert engine.run([*request.all_token_ids[:shared], 501, 501], new=1) == [shared]
+    for token, hit in (501, 0), (502, 256):
+        assert engine.run(prompt(256) + [token] * 800, new=1) == [hit]
 
 
 def test_hybrid_with_a_draft_whose_pages_are_padded_and_divided(start: Start) -> None:

@@ -22,6 +22,7 @@ class Model:
     budget: float  # KiB that all ranks together save per token of the test's prompt
     draft: dict[str, Any] = field(default_factory=dict)  # its method, and its config if it has its own
     tokens: int = 512  # that the test's prompt must hit
+    long_prompt: int = 10_000  # tokens of the prompt whose bytes and RPCs are counted
 
 
 def dimensions(architecture: str, kind: str, *sizes: int, **more: Any) -> dict[str, Any]:
@@ -123,9 +124,9 @@ MODELS = [
     Model("Gemma-3-27B", "H100", GEMMA, tp(2), 128, 496, tokens=1152),
     Model("gpt-oss-120b", "B200", GPT_OSS, tp(2), 16, 72),
     Model("DeepSeek-V3.2", "B200", DEEPSEEK_V3_2, tp(8, **FP8), 128, 43, MTP),
-    Model("DeepSeek-V4-Flash", "B200", DEEPSEEK_V4, FP8, 512, 65, MTP),
+    Model("DeepSeek-V4-Flash", "B200", DEEPSEEK_V4, FP8, 512, 65, MTP, long_prompt=112_000),
     Model("GLM-5.2", "B200", GLM, tp(8, **FP8), 128, 48, MTP),
     Model("MiniMax-M3", "B200", MINIMAX, MINIMAX_FLAGS, 256, 69, MINIMAX_EAGLE),
     Model("Qwen3.5-27B", "B200", QWEN3_5, {"prefix_match_unit": 64}, 1024, 365, MTP, tokens=1152),
-    Model("Kimi-K3", "B200", KIMI, KIMI_FLAGS, 2048, 103, KIMI_DSPARK, tokens=12800),
+    Model("Kimi-K3", "B200", KIMI, KIMI_FLAGS, 2048, 103, KIMI_DSPARK, tokens=12800, long_prompt=40_000),
 ]
