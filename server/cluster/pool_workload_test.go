@@ -19,6 +19,7 @@ import (
 type prompt struct {
 	conversation uint64
 	hashes       []paging.BlockHash
+	tokens       int // without the reply; set only in a traffic
 }
 
 // conversations returns the public conversation trace or, without it, generated traffic of that shape.
@@ -27,8 +28,13 @@ func conversations(t *testing.T) []sim.Request {
 	if os.Getenv("KVTIER_TRACES") == "" {
 		return sim.Chat().Generate(1, 512).Requests
 	}
+	return publicTrace(t, "conversation_trace.jsonl")
+}
 
-	file, err := os.Open(testutil.PublicTrace(t, "conversation_trace.jsonl"))
+// publicTrace reads a file in KVTIER_TRACES, and skips the test if that is unset.
+func publicTrace(t *testing.T, name string) []sim.Request {
+	t.Helper()
+	file, err := os.Open(testutil.PublicTrace(t, name))
 	if err != nil {
 		t.Fatal(err)
 	}
