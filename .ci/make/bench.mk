@@ -69,7 +69,8 @@ TINY_CHATS := --model $(TINY)/model --chats 4 --concurrency 1 --overflow-turns 1
 	--document-tokens 128 --message-tokens 8 --reply-tokens 2
 
 # Every system, and every scenario. Each product has its own code for a restart and for a scale-in.
-TINY_CLUSTER_CASES := round-robin/* restart/* scale-in/* large-disks/* 2x/* sticky/kvtier-ram roomy/kvtier-ram
+TINY_CLUSTER_CASES := round-robin/* restart/* scale-in/* large-disks/* 2x/* sticky/kvtier-ram \
+	windowed/* recurrent/* */simple
 
 test-bench: $(shell .ci/list-suites bench) ## Run every published benchmark at a tiny size
 

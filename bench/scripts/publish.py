@@ -8,11 +8,12 @@ that benchmark's tables are empty.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
 import statistics
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -173,8 +174,12 @@ def case_title(scenario: str, system: str) -> str:
     return f"{scenario.capitalize()}: {cases.SYSTEMS[system]}"
 
 
-def cluster_conditions_text(r: Results) -> str:
-    runs = [(name, run["conditions"]) for name, case in r.cluster["cases"].items() for run in case["runs"]]
+def cluster_conditions_text(r: Results, scenarios: Container[str]) -> str:
+    measured = {name: case for name, case in r.cluster["cases"].items() if name.partition("/")[0] in scenarios}
+    if not measured:
+        return ""
+
+    runs = [(name, run["conditions"]) for name, case in measured.items() for run in case["runs"]]
     machines = [machine for _, machine in runs]
     dates = " and ".join(sorted({machine["date"] for machine in machines}))
     builds = " and ".join(sorted({f"`{machine['kvtier']}`" for name, machine in runs if "/kvtier" in name}))
@@ -201,7 +206,7 @@ def prefill_table(r: Results, scenarios: Iterable[str], plot: str) -> str:
     return f"![Prefill of each system on {plot.replace('-', ' ')}](benchmarks/{plot}.png)\n\n{table}"
 
 
-def verdicts_table(r: Results) -> str:
+def verdicts_table(r: Results, scenarios: Iterable[str]) -> str:
     def row(scenario: str, system: str, baseline: str) -> tuple[str, ...]:
         verdict = ""
         if ratios := r.prefill_ratios(scenario, system, baseline):
@@ -209,13 +214,11 @@ def verdicts_table(r: Results) -> str:
             verdict = "tie" if abs(ratio - 1) < TIE else "win" if ratio < 1 else "**loss**"
         return case_title(scenario, system), cases.SYSTEMS[baseline], format_runs(ratios), verdict
 
-    peers = ("mooncake-tight", "offloading-lru", "offloading-file")
-    baselines = {"kvtier-disk": peers, "kvtier-ram": (*peers, "kvtier-undrained")}
     rows = [
         row(scenario, system, baseline)
-        for scenario, system in THREE_SERVER_CASES
-        for baseline in baselines.get(system, ())
-        if (scenario, baseline) in THREE_SERVER_CASES
+        for scenario in scenarios
+        for system, baseline in itertools.permutations(cases.THREE_SERVER_SYSTEMS[scenario], 2)
+        if system.startswith("kvtier") and not baseline.startswith("kvtier")
     ]
     return format_table(("", "Baseline", "Prefill over the baseline's", "Verdict"), rows)
 
@@ -231,7 +234,8 @@ def traffic_table(r: Results) -> str:
             format_median([run.get("audit_tokens", 0) / run["minimum_tokens"] for run in runs], 3),
         )
 
-    rows = [row(scenario, system) for scenario, system in THREE_SERVER_CASES if not system.startswith("offloading")]
+    pools = ("kvtier", "mooncake")
+    rows = [row(scenario, system) for scenario, system in THREE_SERVER_CASES if system.startswith(pools)]
     transfers = ("Saved, MiB", "Read from peers, MiB", "Disk writes per saved block", "Failed loads")
     return format_table(("", *transfers, "Audits over the minimum"), rows)
 
@@ -247,7 +251,7 @@ def memory_table(r: Results) -> str:
     keys = ("held_bytes_after_warm_up", "held_bytes", "extra_ram_bytes", "staging_bytes")
     held = ("Pages in the last tier after the warm-up", "At the end")
     header = ("Round-robin, MiB on all servers", *held, "RAM before the disks", "Staging")
-    return format_table(header, map(row, ("kvtier-disk", "kvtier-ram", "mooncake-tight", "mooncake")))
+    return format_table(header, map(row, ("kvtier-disk", "kvtier-ram", "mooncake-tight")))
 
 
 def vllm_table(r: Results) -> str:
@@ -364,10 +368,13 @@ def summary_table(r: Results) -> str:
 
 
 CLUSTER_TABLES: dict[str, Callable[[Results], str]] = {
-    "cluster_conditions": cluster_conditions_text,
-    "three_servers": lambda r: prefill_table(r, cases.THREE_SERVERS, "three-servers"),
+    "cluster_conditions": lambda r: cluster_conditions_text(r, cases.DENSE | cases.ONE_SERVER),
+    "three_servers": lambda r: prefill_table(r, cases.DENSE, "three-servers"),
     "one_server": lambda r: prefill_table(r, cases.ONE_SERVER, "one-server"),
-    "verdicts": verdicts_table,
+    "verdicts": lambda r: verdicts_table(r, cases.DENSE),
+    "hybrid_conditions": lambda r: cluster_conditions_text(r, cases.HYBRID),
+    "hybrid_models": lambda r: prefill_table(r, cases.HYBRID, "hybrid-models"),
+    "hybrid_verdicts": lambda r: verdicts_table(r, cases.HYBRID),
     "traffic": traffic_table,
     "memory": memory_table,
 }
@@ -437,17 +444,18 @@ def plot_hit_rate(r: Results) -> Figure:
     return figure
 
 
-def plot_three_servers(r: Results) -> Figure:
+def plot_three_servers(r: Results, names: Iterable[str], height: float) -> Figure:
     # The windows differ more than the systems, so a case that lacks one must not stand beside a complete one.
     scenarios = {}
-    for scenario, systems in cases.THREE_SERVER_SYSTEMS.items():
+    for scenario in names:
+        systems = cases.THREE_SERVER_SYSTEMS[scenario]
         samples = {cases.SYSTEMS[system]: r.prefill(scenario, system) for system in systems}
         most_runs = max(map(len, samples.values()))
         comparable = {title: runs for title, runs in samples.items() if runs and len(runs) == most_runs}
         if len(comparable) > 1:
             scenarios[scenario] = comparable
 
-    figure = plt.figure(figsize=(10, 5.5))
+    figure = plt.figure(figsize=(10, height))
     for position, (scenario, samples) in enumerate(scenarios.items(), 1):
         axes = figure.add_subplot((len(scenarios) + 1) // 2, 2, position)
         draw_bars(axes, scenario.capitalize(), samples, 2)
@@ -472,7 +480,11 @@ def plot_one_server(r: Results) -> Figure:
     return figure
 
 
-CLUSTER_PLOTS = {"three-servers": plot_three_servers, "one-server": plot_one_server}
+CLUSTER_PLOTS = {
+    "three-servers": lambda r: plot_three_servers(r, cases.DENSE, height=5.5),
+    "hybrid-models": lambda r: plot_three_servers(r, cases.HYBRID, height=3.2),
+    "one-server": plot_one_server,
+}
 PLOTS = {"peers": plot_peers, "baselines": plot_baselines, "hit-rate": plot_hit_rate}
 
 

@@ -1,4 +1,4 @@
-"""The systems and scenarios. Sizes are in blocks, each of which stands for 2,048 tokens of the trace."""
+"""The systems, models and scenarios. Sizes are in vLLM's blocks, each of which holds one page of one layer."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ from dataclasses import dataclass, replace
 SYSTEMS = {
     "kvtier-disk": "kvtier, with disks",
     "kvtier-ram": "kvtier, RAM only",
-    "kvtier-undrained": "kvtier, RAM only, no drain",
     "mooncake-tight": "Mooncake Store, tuned to 99.5%",
     "mooncake-tuned": "Mooncake Store, tuned to 98%",
-    "mooncake": "Mooncake Store, default",
     "offloading-lru": "vLLM's offloading, LRU",
     "offloading-file": "vLLM's offloading, shared files",
+    "simple": "vLLM's SimpleCPU",
     "lmcache-tuned": "LMCache, tuned",
 }
 
@@ -23,12 +22,33 @@ MOONCAKE_WATERMARKS = {"tuned": 0.98, "tight": 0.995}
 WINDOWS = {1: 1500, 2: 3000, 3: 4500}
 
 DISK_PER_RAM = 30e12 / 2**40  # the reference server has 30 TB of disks below 1 TiB of RAM
+STEP_TOKENS = 16_384  # of the trace; the most that an engine computes in one step
+
+
+@dataclass(frozen=True)
+class Model:
+    """The proportions of a model's cache. The pages of all layers have the same size."""
+
+    layers: tuple[str, ...]  # their kinds, as in engine_vllm_sim.Layer; a window is one block long
+    block_tokens: int  # the tokens of the trace that a block stands for
+
+    @property
+    def step_blocks(self) -> int:
+        return STEP_TOKENS // self.block_tokens
+
+
+MODELS = {
+    "dense": Model(("full",), 2048),
+    "windowed": Model(("full", *["window"] * 5), 1024),  # Gemma: five of six layers have a window of 1,024 tokens
+    "recurrent": Model(("full", "mamba"), 2048),  # Qwen3.5: the states take about as much as 2,048 tokens of attention
+}
 
 
 @dataclass(frozen=True)
 class Scenario:
     """The servers and their traffic. Sizes and in_flight are per server."""
 
+    model: str = "dense"  # one of MODELS
     servers: int = 3
     blocks: int = 1365  # of the last tier
     ram_blocks: int = 384  # in front of a disk or a file tier
@@ -42,21 +62,35 @@ class Scenario:
     event: str = ""  # halfway through the window: "restart" for every server in turn, or "scale-in" for the last one
 
 
-THREE_SERVERS = {
+DENSE = {
     "round-robin": Scenario(),
     "sticky": Scenario(sticky=True),
     "restart": Scenario(event="restart"),
     "scale-in": Scenario(sticky=True, event="scale-in"),
-    "roomy": Scenario(blocks=2 * Scenario.blocks),
     "large-disks": Scenario(blocks=round(DISK_PER_RAM * Scenario.blocks), ram_blocks=Scenario.blocks),
 }
+
+# These runs are shorter, because a request has more pages. An engine's cache is 38% of the last tier, as above.
+_WINDOWED = Scenario("windowed", blocks=1400, engine_blocks=533, copies=1, warm_up=600, requests=900, in_flight=2)
+_RECURRENT = Scenario("recurrent", blocks=1800, engine_blocks=685, warm_up=2200, requests=2000)
+HYBRID = {
+    "windowed": _WINDOWED,
+    "windowed-sticky": replace(_WINDOWED, sticky=True),
+    "recurrent": _RECURRENT,
+    "recurrent-sticky": replace(_RECURRENT, sticky=True),
+}
+
+THREE_SERVERS = DENSE | HYBRID
 THREE_SERVER_SYSTEMS = {
-    "round-robin": ("kvtier-disk", "kvtier-ram", "mooncake-tight", "mooncake", "offloading-lru"),
+    "round-robin": ("kvtier-disk", "kvtier-ram", "mooncake-tight", "offloading-lru"),
     "sticky": ("kvtier-ram", "mooncake-tight", "offloading-lru"),
-    "restart": ("kvtier-disk", "kvtier-ram", "mooncake-tight"),
-    "scale-in": ("kvtier-ram", "kvtier-undrained", "mooncake-tight"),
-    "roomy": ("kvtier-ram", "mooncake-tight"),
+    "restart": ("kvtier-disk", "mooncake-tight"),
+    "scale-in": ("kvtier-ram", "mooncake-tight"),
     "large-disks": ("kvtier-disk", "offloading-file"),
+    "windowed": ("kvtier-ram", "mooncake-tight"),
+    "windowed-sticky": ("kvtier-ram", "simple"),
+    "recurrent": ("kvtier-ram", "mooncake-tight"),
+    "recurrent-sticky": ("kvtier-ram", "simple"),
 }
 
 # Pages are larger here, because Mooncake needs at least 16 MiB.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -10,23 +11,33 @@ from typing import Any
 import numpy as np
 import torch
 from engine_vllm_child import BLOCK
-from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker, WrongPageError
+from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker, WrongPageError, specs
 
 from cluster import workload
-from cluster.cases import Scenario
+from cluster.cases import MODELS, Scenario
 
-STEP_BLOCKS = 8  # the most that an engine computes in one step: 16,384 tokens of the trace
+
+class _Layer(Layer):
+    """A layer whose recurrent state, if it has one, is as large as a page of attention."""
+
+    def config(self, kv_heads: int) -> Any:
+        if self.kind != "mamba":
+            return super().config(kv_heads)
+        shape = (BLOCK, 2 * self.head_size)
+        return specs.MambaSpec(block_size=BLOCK, shapes=(shape,), dtypes=(torch.float32,), mamba_cache_mode="align")
 
 
 class _StampingWorker(SimulatedWorker):
-    """Writes the digest of a block's prefix into the first and the last word of its page."""
+    """Writes a digest of the layer and of the prefix into the first and the last word of each page."""
 
     computed_tokens = 0
 
     def initialize_from_config(self, configs: list[Any]) -> None:
         super().initialize_from_config(configs)
-        (cache,) = self.caches.values()
-        self._words = cache.view(torch.int32).numpy().view(np.uint32)  # block, head, token, word
+        self._stamped_words = {}
+        for name, cache in self.caches.items():
+            words = cache.view(torch.int32).numpy().view(np.uint32)  # block, head, token, word
+            self._stamped_words[name] = words[:, 0, 0, 0], words[:, -1, -1, -1]
 
     def receive(self, step: Any) -> Any:
         return step  # as with vLLM's executor for one GPU; a copy would double the time of a run
@@ -34,17 +45,40 @@ class _StampingWorker(SimulatedWorker):
     def execute(self, step: Any, prompts: Callable[[str], Sequence[int]]) -> Any:
         for name in step.finished_req_ids:
             self.sequences.pop(name, None)
+        self.computed_tokens += step.total_num_scheduled_tokens
         return super().execute(step, prompts)
 
     def _attend(self, name: str, table: list[int], digests: list[int], computed: int, end: int) -> None:
-        # Audits compare pages as floats, so a stamp must be a finite one.
-        stamps = np.array(digests[BLOCK - 1 : end : BLOCK], np.uint32) & 0x807FFFFF | 0x3F800000
-        blocks, cached = np.array(table[: len(stamps)], np.int64), computed // BLOCK
-        for words in (self._words[:, 0, 0, 0], self._words[:, -1, -1, -1]):
-            if not np.array_equal(words[blocks[:cached]], stamps[:cached]):
-                raise WrongPageError(f"a hit of {cached} blocks has a wrong one")
-            words[blocks[cached:]] = stamps[cached:]
-        self.computed_tokens += end - computed
+        # A page is stamped for its last token. Attention pages get their stamp once they are whole, whereas a
+        # recurrent layer reads one state and writes one, wherever the step ends.
+        layer = self.layers[name]
+        if layer.kind == "mamba":
+            read = range(layer.first_read(computed), computed)
+            written = range(end - 1, end)
+        else:
+            read = _block_ends(layer.first_read(computed), computed)
+            written = _block_ends(computed, end)
+
+        def blocks_and_stamps(tokens: range) -> tuple[list[int], np.ndarray]:
+            first = tokens.start // BLOCK
+            stamps = np.array(digests[tokens.start : tokens.stop : BLOCK], np.uint32) ^ zlib.crc32(name.encode())
+
+            # Audits compare pages as floats, so a stamp must be a finite one.
+            return table[first : first + len(tokens)], stamps & 0x807FFFFF | 0x3F800000
+
+        blocks, stamps = blocks_and_stamps(read)
+        if not all(np.array_equal(words[blocks], stamps) for words in self._stamped_words[name]):
+            raise WrongPageError(f"a prefix of {computed} tokens has a wrong page in {name} ({layer.kind})")
+
+        if written:
+            blocks, stamps = blocks_and_stamps(written)
+            for words in self._stamped_words[name]:
+                words[blocks] = stamps
+
+
+def _block_ends(start: int, stop: int) -> range:
+    """Return those tokens of a range that are the last of their block."""
+    return range(start // BLOCK * BLOCK + BLOCK - 1, stop, BLOCK)
 
 
 class Engine(SimulatedEngine):
@@ -55,7 +89,7 @@ class Engine(SimulatedEngine):
     def __init__(self, scenario: Scenario, directory: Path, connector: dict[str, Any]) -> None:
         """Start the engine. connector has the fields of vLLM's KVTransferConfig that select and configure it."""
         head_size = scenario.page_bytes // BLOCK // 8  # a key and a value, in float32
-        max_tokens = workload.MAX_PROMPT_TOKENS // workload.SCALE + 2 * BLOCK
+        max_tokens = workload.MAX_PROMPT_TOKENS // workload.scale_of(scenario) + 2 * BLOCK
         model = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "max_position_embeddings": max_tokens}
         model |= {"num_hidden_layers": 1, "num_attention_heads": 1, "hidden_size": head_size}
         (directory / "model").mkdir(exist_ok=True)
@@ -66,11 +100,15 @@ class Engine(SimulatedEngine):
             "num_gpu_blocks_override": scenario.engine_blocks + 1,  # one is vLLM's null block
             "max_model_len": max_tokens,
             "max_num_seqs": scenario.in_flight * scenario.servers,
-            "max_num_batched_tokens": STEP_BLOCKS * BLOCK,
+            "max_num_batched_tokens": MODELS[scenario.model].step_blocks * BLOCK,
         }
+        layers = [_Layer(kind, head_size, window=BLOCK) for kind in MODELS[scenario.model].layers]
+        if len(layers) > 1:
+            options["disable_hybrid_kv_cache_manager"] = False  # or vLLM may treat windows as full attention
+
         self.wait_for_transfers: Callable[[], None] = lambda: None  # a system may replace it
         self._decoded_tokens = 0
-        super().__init__(str(directory / "model"), "", [Layer(head_size=head_size)], kv_heads=1, engine=options)
+        super().__init__(str(directory / "model"), "", layers, kv_heads=1, engine=options)
         self.core.log_stats = self.scheduler.log_stats = False
 
     @property

@@ -20,10 +20,13 @@ from demo import WAIT_SECONDS, wait_until
 from engine_vllm_child import BLOCK, transfer_config
 from proxy import accepts_connections, reserve_address
 from stores import HOST, die_with_parent
+from vllm.distributed.kv_transfer.kv_connector.v1 import simple_cpu_offload_connector
 
-from cluster.cases import MOONCAKE_WATERMARKS, Scenario
-from cluster.engine import STEP_BLOCKS, Engine
+from cluster.cases import MODELS, MOONCAKE_WATERMARKS, Scenario
+from cluster.engine import Engine
+from cluster.workload import scale_of
 from kvtier._integration import saver
+from kvtier.vllm import windows
 
 DRAIN_TIMEOUT_SECONDS = 15 * 60
 
@@ -135,19 +138,56 @@ class SharedFiles(Offloading):
         return sum(file.stat().st_size for file in (self.directory / "files").rglob("*.bin"))
 
 
+class _HostCopies(simple_cpu_offload_connector.SimpleCPUOffloadWorker):
+    """SimpleCPU's worker, with immediate copies instead of those on a GPU's streams."""
+
+    def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
+        # Each layer is a group of its own, so all of them are views of the same blocks.
+        self._engine_pages = next(iter(kv_caches.values()))
+        page = self._engine_pages[0]
+        self._tier_pages = page.new_zeros(self.cpu_capacity_bytes // page.nbytes, *page.shape)
+
+    def start_load_kv(self) -> None:
+        step = self._connector_metadata
+        if step.load_cpu_blocks:
+            self._engine_pages[step.load_gpu_blocks] = self._tier_pages[step.load_cpu_blocks]
+            self._load_hwm = step.load_event
+
+    def wait_for_save(self) -> None:
+        step = self._connector_metadata
+        if step.store_gpu_blocks:
+            self._tier_pages[step.store_cpu_blocks] = self._engine_pages[step.store_gpu_blocks]
+            self._store_hwm = step.store_event
+
+
+class SimpleCPU(System):
+    """vLLM's SimpleCPUOffloadConnector, with a CPU tier in each engine."""
+
+    def __init__(self, scenario: Scenario, directory: Path) -> None:
+        super().__init__(scenario, directory)
+        simple_cpu_offload_connector.SimpleCPUOffloadWorker = _HostCopies
+
+    def connector(self, server: int) -> dict[str, Any]:
+        size = (self.scenario.blocks + 1) * self.scenario.page_bytes  # one is the null block
+        return {"kv_connector": "SimpleCPUOffloadConnector", "kv_connector_extra_config": {"cpu_bytes_to_use": size}}
+
+
 class Kvtier(System):
     """A node on each server."""
 
     # The directory takes some milliseconds to list a block. Real turns are seconds apart.
     turn_pause = 0.25
 
-    def __init__(self, scenario: Scenario, directory: Path, binary: str, disks: bool, drains: bool) -> None:
+    def __init__(self, scenario: Scenario, directory: Path, binary: str, disks: bool) -> None:
         super().__init__(scenario, directory)
         self._binary = binary
-        self._drains = drains
         self._drain: subprocess.Popen[bytes] | None = None
         self._stopped_totals: Counter[str] = Counter()
         saver._RESERVE_TIMEOUT = WAIT_SECONDS / 4  # a busy machine must not look like a slow disk
+
+        # No prompt here has as many tokens as a long one, so kvtier would never pay for their second windows.
+        windows.LONG_PREFILL_TOKENS //= scale_of(scenario)
+        windows.QUESTION_TOKENS //= scale_of(scenario)
 
         # Staging is a quarter of a small node's RAM, but 1/128 of a large one's, so it comes on top.
         last_tier = scenario.blocks * scenario.page_bytes
@@ -200,7 +240,8 @@ class Kvtier(System):
 
     def connector(self, server: int) -> dict[str, Any]:
         socket = str(self._nodes[server].socket)
-        staging_bytes = 2 * STEP_BLOCKS * self.scenario.page_bytes
+        model = MODELS[self.scenario.model]
+        staging_bytes = 2 * model.step_blocks * len(model.layers) * self.scenario.page_bytes
         timeouts = {"stall_timeout": WAIT_SECONDS, "fetch_timeout": WAIT_SECONDS}
         return transfer_config(socket, load_mode="copy", audit="enforce", staging_bytes=staging_bytes, **timeouts)
 
@@ -240,16 +281,14 @@ class Kvtier(System):
         self._wait_healthy()
 
     def start_drain(self, server: int) -> None:
-        if self._drains:
-            command = self._command("drain", self._nodes[server].name, "--output=json")
-            self._drain = self.spawn(*command, stdout=subprocess.PIPE)
+        command = self._command("drain", self._nodes[server].name, "--output=json")
+        self._drain = self.spawn(*command, stdout=subprocess.PIPE)
 
     def remove(self, server: int) -> None:
-        if self._drain:
-            output, _ = self._drain.communicate(timeout=DRAIN_TIMEOUT_SECONDS)
-            if self._drain.returncode:
-                raise RuntimeError(f"kvtier drain exited with code {self._drain.returncode}: {output.decode()}")
-            self.details["drain"] = json.loads(output)
+        output, _ = self._drain.communicate(timeout=DRAIN_TIMEOUT_SECONDS)
+        if self._drain.returncode:
+            raise RuntimeError(f"kvtier drain exited with code {self._drain.returncode}: {output.decode()}")
+        self.details["drain"] = json.loads(output)
         self._stop(self._nodes.pop(server))
 
     def engine_counts(self, engine: Engine) -> dict[str, int]:
@@ -290,6 +329,7 @@ class _PatientStore:
     """A Mooncake client that repeats the calls which fail only because the replay compresses time."""
 
     NO_SPACE, LEASE_EXPIRED = -200, -707
+    MAX_REPEATED_KEYS = 8  # per call; few enough for one lease
 
     def __init__(self, store: Any, counts: Counter[str], page_bytes: int) -> None:
         self._store = store
@@ -318,7 +358,7 @@ class _PatientStore:
         deadline = time.monotonic() + WAIT_SECONDS
         while (rows := [row for row, result in enumerate(results) if result == error]) and time.monotonic() < deadline:
             time.sleep(0.005)
-            rows = rows[:STEP_BLOCKS]  # few enough for one lease
+            rows = rows[: self.MAX_REPEATED_KEYS]
             again = call(*([column[row] for row in rows] for column in columns), *rest)
             for row, result in zip(rows, again, strict=True):
                 results[row] = result
@@ -344,7 +384,7 @@ class _PatientStore:
 class Mooncake(System):
     """Mooncake Store, with a master, and a segment in each engine."""
 
-    def __init__(self, scenario: Scenario, directory: Path, *master_flags: str) -> None:
+    def __init__(self, scenario: Scenario, directory: Path, watermark: float) -> None:
         super().__init__(scenario, directory)
         rpc, self._http = reserve_address(), reserve_address()
         self._engines_started = 0
@@ -355,7 +395,7 @@ class Mooncake(System):
             *(f"--metrics_host={HOST}", f"--metrics_port={port_of(self._http)}", "--enable_metric_reporting=false"),
             "--default_kv_lease_ttl=100ms",  # by default, a read protects a block for 10 s, which is much of a run
             "--client_ttl=600",  # a busy machine must not look like a failure
-            *master_flags,
+            *(f"--eviction_high_watermark_ratio={watermark}", f"--eviction_ratio={1 - watermark:g}"),
         )
         wait_until("Mooncake's master", lambda: accepts_connections(rpc))
 
@@ -406,7 +446,7 @@ class LMCache(System):
         self._address, http = reserve_address(), reserve_address()
 
         # A write that finds no space is lost, so the highest useful watermark leaves room for one step's blocks.
-        room = (STEP_BLOCKS + 1) / scenario.blocks
+        room = (MODELS[scenario.model].step_blocks + 1) / scenario.blocks
         self.spawn(
             *(sys.executable, "-m", "cluster.lmcache_server", "server", "--supported-transfer-mode=auto"),
             *(f"--l1-size-gb={scenario.blocks * scenario.page_bytes / 2**30}", f"--chunk-size={BLOCK}"),
@@ -450,12 +490,11 @@ def start(name: str, scenario: Scenario, kvtier: str, directory: Path) -> System
     """Start one of cases.SYSTEMS."""
     product, _, variant = name.partition("-")
     if product == "kvtier":
-        return Kvtier(scenario, directory, kvtier, disks=variant == "disk", drains=variant != "undrained")
+        return Kvtier(scenario, directory, kvtier, disks=variant == "disk")
     if product == "mooncake":
-        tuning = []
-        if watermark := MOONCAKE_WATERMARKS.get(variant):
-            tuning = [f"--eviction_high_watermark_ratio={watermark}", f"--eviction_ratio={1 - watermark:g}"]
-        return Mooncake(scenario, directory, *tuning)
+        return Mooncake(scenario, directory, MOONCAKE_WATERMARKS[variant])
     if product == "offloading":
         return SharedFiles(scenario, directory) if variant == "file" else Offloading(scenario, directory)
+    if product == "simple":
+        return SimpleCPU(scenario, directory)
     return LMCache(scenario, directory)

@@ -1,4 +1,4 @@
-"""Turns an agent trace into requests for an engine whose blocks each stand for 2,048 tokens."""
+"""Turns an agent trace into requests for an engine whose blocks each stand for many more tokens than they have."""
 
 from __future__ import annotations
 
@@ -9,12 +9,11 @@ from typing import Any, NamedTuple
 
 from engine_vllm_child import BLOCK
 
-from cluster.cases import WINDOWS, Scenario
+from cluster.cases import MODELS, WINDOWS, Scenario
 
 TRACE_BLOCK_TOKENS = 512
-TRACE_BLOCKS_PER_BLOCK = 4
-SCALE = TRACE_BLOCKS_PER_BLOCK * TRACE_BLOCK_TOKENS // BLOCK  # trace tokens per engine token
 MAX_PROMPT_TOKENS = 256 << 10  # in the trace; longer prompts are left out
+SYSTEM_PROMPT_TOKENS = 2048  # in the trace; requests that share no more are different conversations
 SHIFT = 250  # each copy of the trace is this many requests ahead of the last
 
 
@@ -37,6 +36,11 @@ class Request:
         return [2 * block for block in self.blocks for _ in range(BLOCK)] + [2 * index + 1] * self.tail_tokens
 
 
+def scale_of(scenario: Scenario) -> int:
+    """Return how many tokens of the trace an engine's token stands for."""
+    return MODELS[scenario.model].block_tokens // BLOCK
+
+
 def read_trace(kvtier: str, name: str) -> list[dict[str, Any]]:
     """Return the rows of a trace file or a generated workload, in time order."""
     command = [f"{kvtier}-bench", "trace", f"--trace={name}", f"--block-tokens={TRACE_BLOCK_TOKENS}"]
@@ -50,20 +54,23 @@ class _Arrival(NamedTuple):
     millisecond: int  # since the start of the window
     copy: int
     row: dict[str, Any]
+    block_tokens: int  # the tokens of the trace that an engine's block stands for
 
     def blocks(self) -> list[tuple[int, int]]:
         """Identify the prompt's whole blocks. An ID covers its prefix, so a group's last one identifies the group."""
-        whole = self.row["input_length"] // SCALE // BLOCK
-        last_ids = self.row["hash_ids"][TRACE_BLOCKS_PER_BLOCK - 1 :: TRACE_BLOCKS_PER_BLOCK] if whole else []
+        whole = self.row["input_length"] // self.block_tokens
+        group = self.block_tokens // TRACE_BLOCK_TOKENS
+        last_ids = self.row["hash_ids"][group - 1 :: group] if whole else []
         return [(self.copy, each) for each in last_ids[:whole]]
 
 
 def _select(trace: list[dict[str, Any]], scenario: Scenario, window: int) -> list[_Arrival]:
     """Interleave shifted copies of the trace, and return the warm-up followed by the window."""
+    block_tokens = MODELS[scenario.model].block_tokens
     arrivals = []
     for copy in range(scenario.copies):
         origin = trace[WINDOWS[window] + copy * SHIFT]["timestamp"]
-        arrivals += [_Arrival(row["timestamp"] - origin, copy, row) for row in trace]
+        arrivals += [_Arrival(row["timestamp"] - origin, copy, row, block_tokens) for row in trace]
     arrivals.sort(key=lambda arrival: arrival[:2])
 
     start = sum(arrival.millisecond < 0 for arrival in arrivals)
@@ -92,6 +99,7 @@ def build(trace: list[dict[str, Any]], scenario: Scenario, window: int) -> list[
     Raises:
         ValueError: The trace has too few requests for the scenario.
     """
+    scale = scale_of(scenario)
     requests: list[Request] = []
     ids: dict[tuple[int, int], int] = {}
     writers: dict[int, int] = {}
@@ -101,12 +109,14 @@ def build(trace: list[dict[str, Any]], scenario: Scenario, window: int) -> list[
         follows = writers[blocks[known - 1]] if known else None
         writers.update(dict.fromkeys(blocks[known:], index))
 
-        # One shared block is only a system prompt. vLLM always computes a prompt's last token.
-        conversation = requests[follows].conversation if known > 1 else index
-        tail_tokens = max(arrival.row["input_length"] // SCALE % BLOCK, 1)
+        is_next_turn = known * arrival.block_tokens > SYSTEM_PROMPT_TOKENS
+        conversation = requests[follows].conversation if is_next_turn else index
+
+        # vLLM always computes a prompt's last token.
+        tail_tokens = max(arrival.row["input_length"] // scale % BLOCK, 1)
 
         # No request reuses a reply, and only some systems would save one. It therefore ends before the engine has
         # computed a whole block. Its last token is sampled, but never computed.
-        reply_tokens = min(max(round(arrival.row["output_length"] / SCALE), 1), BLOCK - tail_tokens)
+        reply_tokens = min(max(round(arrival.row["output_length"] / scale), 1), BLOCK - tail_tokens)
         requests.append(Request(blocks, tail_tokens, reply_tokens, len(blocks) - known, follows, conversation))
     return requests

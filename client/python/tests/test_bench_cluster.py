@@ -21,17 +21,17 @@ with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(SCRIPTS)
     import agent_trace
     from cluster import workload
-    from cluster.cases import WINDOWS, Scenario
+    from cluster.cases import MODELS, WINDOWS, Scenario
 
 SCENARIO = Scenario(copies=1, warm_up=10, requests=20)
 
 
 def row(index: int, blocks: list[int]) -> dict[str, Any]:
     """Return a trace's row with these whole blocks of the engine, a tail that depends on index, and a long reply."""
-    parts = workload.TRACE_BLOCKS_PER_BLOCK
+    parts = MODELS[SCENARIO.model].block_tokens // workload.TRACE_BLOCK_TOKENS
     return {
         "timestamp": index,
-        "input_length": (len(blocks) * BLOCK + index % BLOCK) * workload.SCALE,
+        "input_length": (len(blocks) * BLOCK + index % BLOCK) * workload.scale_of(SCENARIO),
         "output_length": 10_000,
         "hash_ids": [block * parts + part for block in blocks for part in range(parts)],
     }
@@ -61,6 +61,17 @@ def test_earlier_blocks_are_in_the_warm_up_and_not_in_the_minimum(
 
 def test_copies_share_no_blocks(trace: list[dict[str, Any]]) -> None:
     assert {request.new_blocks for request in workload.build(trace, Scenario(), 1)} == {1}
+
+
+def test_smaller_blocks_keep_the_lengths_and_the_conversations(trace: list[dict[str, Any]]) -> None:
+    start = WINDOWS[1]
+    for index, blocks in enumerate(([9000, 9001], [9000, 9002], [9000, 9001, 9003]), start):
+        trace[index] = row(0, blocks) | {"timestamp": index}
+
+    requests = workload.build(trace, Scenario("windowed", copies=1, warm_up=0, requests=3), 1)
+
+    assert [(len(each.blocks), each.new_blocks) for each in requests] == [(4, 4), (4, 2), (6, 2)]
+    assert [each.conversation for each in requests] == [0, 1, 0]
 
 
 def test_no_reply_completes_a_block(trace: list[dict[str, Any]]) -> None:
