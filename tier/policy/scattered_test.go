@@ -20,3 +20,19 @@ func TestScatteredChainsAreEvictedByLastUse(t *testing.T) {
 		}
 	}
 }
+
+// The same leaves, of which some belong to dense models and the rest to models with windows or states.
+func TestChainsThatNeedTheirLeavesAreEvictedByLastUse(t *testing.T) {
+	const leaves = 20
+	for dense, wantOldest := range map[ID]bool{0: true, 1: false, leaves: false} {
+		p := newPolicy(t, Default)
+		p.blocks.NeedsLeaf = func(id ID) bool { return id < leaves-dense }
+		p.Insert(0, Access{Uses: 8})
+		for id := ID(1); id < leaves; id++ {
+			p.Insert(id, Access{Key: uint64(id)})
+		}
+		if victim, _ := p.Victim(0, nil); (victim == 0) != wantOldest {
+			t.Errorf("with %d dense leaves among %d, the victim is block %d", dense, leaves, victim)
+		}
+	}
+}
