@@ -23,6 +23,7 @@ type tenant struct {
 	newest      map[string]*namespace // by model: the one that was registered last
 	traffic     map[string]*Traffic   // by ModelName
 	useReports  atomic.Int32          // see reportUse
+	passReports atomic.Int32          // likewise for reportPassLocked
 	prefetches  int64                 // number of prefetches that are still loading
 	handovers   container.List        // see handover.go; oldest first
 	uploadHolds container.List        // likewise

@@ -109,7 +109,23 @@ func (w *windowTracker) withProtection(n *namespace, blocks iter.Seq[*block]) it
 	}
 }
 
-// endsPriority reports whether b's priority may keep it for longer than the next block of its chain.
+// recordLink takes back the spare pages before b, if b has just made its parent a branch point.
+func (w *windowTracker) recordLink(n *namespace, b *block) {
+	index := w.catalog.index
+	ancestor := index.resolve(b.parent)
+	if ancestor == nil || !ancestor.has(forked) {
+		return
+	}
+
+	start := n.roundToPrefix(int(ancestor.position)+1) - n.keptBlocks
+	for ancestor != nil && int(ancestor.position) >= start {
+		ancestor.flags |= beforeBranch
+		w.setInterior(ancestor, false)
+		ancestor = index.resolve(ancestor.parent)
+	}
+}
+
+// endsPriority reports whether b is the last block of a prefix that has a priority of its own.
 //
 // If the next block has the same priority, the retained prefix has only grown. Keeping each of its
 // former ends would let a long conversation hold many times its size, at that priority.
@@ -126,7 +142,7 @@ func (w *windowTracker) endsPriority(b *block) bool {
 	}
 	next := index.rank(child)
 	nextExpiresSooner := next.ttl.seconds != 0 && (own.ttl.seconds == 0 || next.ttl.seconds < own.ttl.seconds)
-	return next.priority < own.priority || nextExpiresSooner
+	return next.priority != own.priority || nextExpiresSooner
 }
 
 // longPromptTokens is the length from which the vLLM connector saves a second window shortly before a
@@ -187,16 +203,15 @@ type chainKey struct {
 
 func newChainKey(n *namespace, blocks int) chainKey { return chainKey{ns: n, length: blocks / n.step} }
 
-// chainEnds holds the last windows of the chains with one key. The chains cannot be told apart, so
-// none of these blocks becomes spare until all the chains have been continued.
+// chainEnds holds the last windows of the chains with one key.
 type chainEnds struct {
-	chains int
-	blocks []blockRef
+	chains  int          // that no write has continued; at least 1
+	windows [][]blockRef // of the newest chains, each in chain order
 }
 
 const (
-	maxChainKeys    = 1024
-	maxBlocksPerKey = 4096
+	maxChainKeys     = 1024
+	maxWindowsPerKey = 64
 )
 
 // recordWrite notes that parts of consecutive blocks of prompt p, which may be nil, are being written
@@ -235,19 +250,7 @@ func (w *windowTracker) recordWrite(
 		}
 	}
 
-	// This write continues one of the chains that end at its first position. If that is the last
-	// such chain, their final windows are no longer at an end and are reclassified too.
-	ends := w.ends[startKey]
-	isOtherChain := parent != blockRef{} && len(ends.blocks) > 0 && !slices.Contains(ends.blocks, parent)
-	switch {
-	case isOtherChain:
-	case ends.chains > 1:
-		w.ends[startKey] = chainEnds{chains: ends.chains - 1, blocks: ends.blocks}
-	default:
-		blocks = slices.Concat(ends.blocks, blocks)
-		delete(w.ends, startKey)
-	}
-
+	blocks = slices.Concat(w.takeEnd(startKey, parent), blocks)
 	end = n.roundToPrefix(end)
 	w.slide(n, index.resolveBackward(blocks), end)
 
@@ -256,6 +259,33 @@ func (w *windowTracker) recordWrite(
 		return b == nil || int(b.position) < end-n.keptBlocks
 	})
 	w.addEnd(endKey, lastWindow)
+}
+
+// takeEnd notes that a write continues one of the chains with a key, and returns the blocks that are
+// therefore no longer in a last window. parent is as in recordWrite.
+func (w *windowTracker) takeEnd(key chainKey, parent blockRef) (continued []blockRef) {
+	ends := w.ends[key]
+	switch {
+	case parent != blockRef{}:
+		i := slices.IndexFunc(ends.windows, func(window []blockRef) bool { return slices.Contains(window, parent) })
+		if i < 0 {
+			return nil // the write begins a new window, where other chains happen to end
+		}
+		continued = ends.windows[i]
+		ends.windows = slices.Delete(ends.windows, i, i+1)
+
+	case ends.chains == 1:
+		// Without parents, the chains cannot be told apart until the last of them has been continued.
+		continued = slices.Concat(ends.windows...)
+	}
+
+	ends.chains--
+	if ends.chains > 0 {
+		w.ends[key] = ends
+	} else {
+		delete(w.ends, key)
+	}
+	return continued
 }
 
 // addEnd records one more chain that a write may continue.
@@ -268,9 +298,10 @@ func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
 
 	ends := w.ends[key]
 	ends.chains++
-	if len(ends.blocks) < maxBlocksPerKey {
-		ends.blocks = append(ends.blocks, lastWindow...)
+	if len(ends.windows) == maxWindowsPerKey {
+		ends.windows = slices.Delete(ends.windows, 0, 1)
 	}
+	ends.windows = append(ends.windows, slices.Clone(lastWindow))
 	w.ends[key] = ends
 }
 

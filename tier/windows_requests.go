@@ -25,8 +25,11 @@ func (f *fetch) trackWindowsLocked(resumes bool) {
 		return
 	}
 
-	// A partial block is no part of its chain, so the states before it must stay.
+	// Peers need not hear of each probe, each step and each TP rank.
 	n := f.ns
+	informsPeers := resumes && n.hasFirstWindow(f.parts)
+
+	// A partial block is no part of its chain, so the states before it must stay.
 	rows := f.plannedRows
 	if rows > 0 && isPartialHash(&f.req.Hashes[rows-1]) {
 		rows -= n.prefixStep
@@ -38,7 +41,7 @@ func (f *fetch) trackWindowsLocked(resumes bool) {
 
 	end := f.position(rows)
 	f.h.windows.pass(n, f.h.findBackwardLocked(n, f.req.Hashes[:rows]), end, resumes)
-	if n.hasFirstWindow(f.parts) {
+	if informsPeers {
 		f.h.reportPassLocked(n, f.req.Hashes[:rows], end, resumes)
 	}
 }
@@ -105,6 +108,9 @@ func (res *Reservation) trackWindowsLocked(req *ReserveRequest, out []paging.Out
 	for i := range res.rows {
 		blocks[i] = res.rows[i].block
 	}
+	for b := range h.catalog.index.resolveBackward(blocks) {
+		h.windows.recordLink(n, b)
+	}
 	h.windows.recordWrite(n, res.first, res.parts, res.parentLocked(req), blocks, p)
 
 	// An engine offers stored blocks again after a hit in its own cache, and may give no other sign of it.
@@ -151,7 +157,7 @@ func (h *Hierarchy) reportPassLocked(n *namespace, hashes []paging.BlockHash, en
 		return
 	}
 
-	h.startReportLocked(n.tenant, hashes, func(hashes []paging.BlockHash) {
+	h.startReportLocked(&n.tenant.passReports, hashes, func(hashes []paging.BlockHash) {
 		claimed := make([]paging.PartSet, len(hashes))
 		h.cfg.Peers.Locate(n.id, hashes, claimed)
 
@@ -213,7 +219,16 @@ func (h *Hierarchy) RecordFlush(ns paging.NamespaceID, length int, hashesFrom fu
 			}
 			return paging.PartSet{}
 		})
-		h.windows.slide(n, h.findBackwardLocked(n, hashes[:rows]), n.roundToPrefix(first+rows))
+
+		// The reply begins after the prompt's end. All windows within the prompt were saved on purpose.
+		reply := func(yield func(*block) bool) {
+			for b := range h.findBackwardLocked(n, hashes[:rows]) {
+				if b.has(resumable) || !yield(b) {
+					return
+				}
+			}
+		}
+		h.windows.slide(n, reply, n.roundToPrefix(first+rows))
 	})
 }
 

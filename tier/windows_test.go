@@ -146,17 +146,20 @@ var windowRules = []struct {
 	{"another chain's window begins at its end", func(w *windowNode) {
 		w.save(0, 32)
 		w.saveChain(promptHashes(2, 32), 0)
-		w.saveChain(promptHashes(2, 42), 32, 34, 36, 38, 40, 42)
+		for range 2 {
+			w.saveChain(promptHashes(2, 42), 32, 34, 36, 38, 40, 42)
+		}
 	}, []int{32}},
 	{"a flush supersedes the previous one", func(w *windowNode) {
-		w.request(16)
-		for end := 32; end <= 64; end += 16 {
+		w.request(32, 16)
+		w.recordFlush(32)
+		for end := 48; end <= 64; end += 16 {
 			w.save(end-16, end)
 			w.recordFlush(end)
 		}
 		w.saveChain(promptHashes(1, 80), 64) // its window could not be saved
 		w.recordFlush(80)
-	}, []int{16, 64}},
+	}, []int{16, 32, 64}},
 	{"a revealed branch", func(w *windowNode) {
 		w.request(48)
 		w.fork(16)
@@ -180,6 +183,11 @@ var windowRules = []struct {
 		_, err := w.Lookup(tier.FetchRequest{Namespace: w.nsID, Hashes: promptHashes(1, 30), SkipHitStats: true})
 		w.noError(err)
 	}, []int{32}},
+	{"a check for existing blocks passes nothing", func(w *windowNode) {
+		w.request(32, 16)
+		_, err := w.Lookup(tier.FetchRequest{Namespace: w.nsID, Hashes: promptHashes(1, 32), Mode: tier.ModeSet})
+		w.noError(err)
+	}, []int{16, 32}},
 	{"a grant", func(w *windowNode) {
 		_, err := w.Grant(w.nsID, promptHashes(1, 16), time.Hour, 0)
 		w.noError(err)
@@ -232,6 +240,19 @@ func TestWindowRulesOnAFullNode(t *testing.T) {
 			})
 		}
 	}
+}
+
+// After a hit in its own cache, an engine does not offer the state again from which it forks.
+func TestForkTakesBackASpareState(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		model := tiertest.WindowModels[1]
+		w := &windowNode{testCache: openCache(t, model.Namespace(), mib, tier.Config{}), model: model}
+		w.request(32, 16)
+		w.request(32)
+		w.saveChain(slices.Concat(promptHashes(1, 16), promptHashesFrom(2, 16, 4)), 16)
+		w.addTraffic(32)
+		w.expectResumePoints([]int{16, 32})
+	})
 }
 
 // The marks are not stored, so the rules must find the branch point and the priority again.
