@@ -85,7 +85,7 @@ def test_granted_prompts_hit_after_overload(start: Start, nodes: Nodes, model: s
 
     engine.run(prompt(330, 4))
     with local_client(small, staging_bytes=8 << 20) as other:
-        for flood in range(40):
+        for flood in range(80):  # the attention pages alone must fill the node, because the others are spare
             other.write(ns, chain(flood, 256), lambda *_: None, retention=kvtier.Retention(100))
     assert engine.run(*prompts, prompt(330, 4)) == [*granted, 0]
 
