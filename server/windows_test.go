@@ -86,7 +86,12 @@ func testStoreRestoresWindows(t *testing.T, s *testStore) {
 			parts := make([]paging.PartSet, len(hashes))
 			n.Monitor().ObjectStore.Locate(ns, hashes, parts)
 			usable := func(blocks int) bool {
-				return layout.UsablePrefix(0, blocks, layout.AllParts(), func(i int) paging.PartSet { return parts[i] }) == blocks
+				return layout.UsablePrefix(
+					0,
+					blocks,
+					layout.AllParts(),
+					func(i int) paging.PartSet { return parts[i] },
+				) == blocks
 			}
 			return usable(resumePoints[0]) && usable(resumePoints[1])
 		})
@@ -109,7 +114,12 @@ func testStoreRestoresWindows(t *testing.T, s *testStore) {
 		spec := windowNamespace(model)
 		ns := must(n.c.RegisterNamespace(t.Context(), spec))
 		for _, blocks := range resumePoints {
-			l := must(n.c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:blocks], Timeout: time.Minute}))
+			l := must(
+				n.c.Fetch(
+					t.Context(),
+					client.FetchRequest{Namespace: ns, Hashes: hashes[:blocks], Timeout: time.Minute},
+				),
+			)
 			if l.Rows != blocks {
 				t.Fatalf("%s: %d of %d blocks hit", model.Name, l.Rows, blocks)
 			}
