@@ -99,7 +99,8 @@ func (n *Node) PullFrom(
 ) (reasons []paging.Reason, err error) {
 	parts := slices.Repeat([]paging.PartSet{ns.Layout.AllParts()}, len(hashes))
 
-	// A block arrives with all of the requested parts or with none, and most have no window pages or states.
+	// Most blocks have no window pages or states. Asking for those would evict blocks here to make room for
+	// pages that never arrive.
 	if trailing := ns.Layout.TrailingParts(); !trailing.IsEmpty() {
 		held, _, err := n.QueryStoredParts(ctx, source, ns.ID(), hashes)
 		if err != nil {

@@ -225,8 +225,12 @@ func (w *windowCluster) testMigrationAndFailover() {
 		return nil
 	}))
 	time.Sleep(time.Second)
+	before := w.b.Tiers.Metrics().MigratedBlocks
 	flush(w.b, 48, 60)
 	time.Sleep(time.Second)
+	if pulled := w.b.Tiers.Metrics().MigratedBlocks - before; pulled != 12 {
+		w.T.Errorf("the new owner has pulled %d blocks without a failure, want 12", pulled)
+	}
 
 	w.a.Crash()
 	w.WaitForLeader(time.Minute)
