@@ -31,6 +31,7 @@ func TestWindowsOnFullNodes(t *testing.T) {
 	scenarios := map[string]func(*windowCluster){
 		"round-robin":            (*windowCluster).testRoundRobin,
 		"hit in an engine":       (*windowCluster).testEngineHit,
+		"borrowing":              (*windowCluster).testBorrowing,
 		"branch":                 (*windowCluster).testBranch,
 		"migration and failover": (*windowCluster).testMigrationAndFailover,
 		"drain":                  (*windowCluster).testDrain,
@@ -180,6 +181,19 @@ func (w *windowCluster) testEngineHit() {
 	w.noError(w.c.Tiers.Touch(w.NamespaceID, chain(2, 24)))
 	w.addTraffic(12)
 	w.expectResumePoints(chain(2, 24), 24)
+}
+
+// A conversation that returns to a node is not copied there, if that node has borrowed enough else in between.
+func (w *windowCluster) testBorrowing() {
+	w.expectHit(w.a, chain(1, 100), 0)
+	w.expectHit(w.c, chain(2, 80), 0)
+	w.expectHit(w.b, chain(1, 104), 100)
+	w.expectHit(w.b, chain(2, 80), 80)
+	w.addTraffic(16)
+	w.expectHit(w.b, chain(1, 108), 104)
+	if adopted := w.b.Tiers.Metrics().Adoptions["repeat"]; adopted > 0 {
+		w.T.Errorf("the reader has adopted %d blocks", adopted)
+	}
 }
 
 // No node sees two continuations of the shared prefix.
