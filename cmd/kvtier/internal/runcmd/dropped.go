@@ -41,8 +41,11 @@ func checkTransferForms(args []string, given options, replaced []option) error {
 
 // checkStorageBackend fails if SGLang would not create kvtier's storage backend, or not give it all settings.
 func checkStorageBackend(given options) error {
+	if given.count(dcpFlag) > 1 && hasHiCache(given) {
+		return replaceHiCache(given)
+	}
 	// A decode engine can offload to the backend without a hierarchical cache.
-	if !given.isOn("enable-hierarchical-cache") && given["disaggregation-mode"] != "decode" {
+	if !hasHiCache(given) && given["disaggregation-mode"] != "decode" {
 		return fmt.Errorf("--%s has no effect without --enable-hierarchical-cache; add that", storageFlag)
 	}
 	if given.isOn(linkerConfigFlag) {

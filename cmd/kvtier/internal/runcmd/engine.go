@@ -13,14 +13,26 @@ import (
 // missingArgs returns the arguments to append to command so that it uses kvtier: none unless it starts vLLM or
 // SGLang. If the user's arguments prevent that, the error says what to change.
 func missingArgs(command []string) ([]string, error) {
-	if complete, args := findEngine(command); complete != nil {
-		return complete(args)
+	switch engine, args := findEngine(command); engine {
+	case vllmEngine:
+		return vllmArgs(args)
+	case sglangEngine:
+		return sglangArgs(args)
 	}
 	return nil, nil
 }
 
-// findEngine returns the function that completes the engine's arguments, and those. It returns nil for other commands.
-func findEngine(command []string) (complete func(args []string) ([]string, error), args []string) {
+// engine is an inference server whose arguments run completes.
+type engine int
+
+const (
+	noEngine engine = iota
+	vllmEngine
+	sglangEngine
+)
+
+// findEngine returns the engine that command starts, and its arguments.
+func findEngine(command []string) (_ engine, args []string) {
 	program, args := filepath.Base(command[0]), command[1:]
 	if pythonName.MatchString(program) {
 		program, args = pythonProgram(args)
@@ -29,11 +41,11 @@ func findEngine(command []string) (complete func(args []string) ([]string, error
 	serves := len(args) > 0 && args[0] == "serve"
 	switch {
 	case serves && (program == "vllm" || program == "vllm.entrypoints.cli.main"), vllmModule.MatchString(program):
-		return vllmArgs, args
+		return vllmEngine, args
 	case serves && (program == "sglang" || program == "sglang.cli.main"), program == "sglang.launch_server":
-		return sglangArgs, args
+		return sglangEngine, args
 	}
-	return nil, nil
+	return noEngine, nil
 }
 
 var (
@@ -144,67 +156,6 @@ func transferArgs(given options) (added []string, _ error) {
 		return nil, fmt.Errorf("kvtier needs other values in --%s; set these there: %s", transferFlag, toJSON(changes))
 	}
 	return added, nil
-}
-
-// SGLang's flags.
-const (
-	pageSizeFlag      = "page-size"
-	linkerFlag        = "enable-unified-cache-external-linker"
-	linkerBackendFlag = "unified-cache-external-linker-backend"
-	linkerConfigFlag  = "unified-cache-external-linker-config"
-	storageFlag       = "hicache-storage-backend"
-	storageConfigFlag = "hicache-storage-backend-extra-config"
-)
-
-// linkerConflicts are the switches with which SGLang cannot use a linker.
-var linkerConflicts = []string{
-	"enable-hierarchical-cache", "enable-lmcache", "enable-unified-memory", "disable-radix-cache",
-}
-
-func sglangArgs(args []string) ([]string, error) {
-	known := []string{pageSizeFlag, linkerFlag, linkerBackendFlag, linkerConfigFlag, storageFlag, storageConfigFlag}
-	given, replaced, err := parseOptions(args, append(known, linkerConflicts...)...)
-	if err != nil {
-		return nil, err
-	}
-	if err := checkReplaced(given, replaced, linkerConfigFlag, storageConfigFlag); err != nil {
-		return nil, err
-	}
-
-	// A value of the form @FILE is left for SGLang to read.
-	mayName := func(flag, class string) bool {
-		return strings.Contains(given[flag], class) || strings.HasPrefix(given[flag], "@")
-	}
-	pageSize := given.unlessGiven(pageSizeFlag, "64")
-	if given[storageFlag] == "dynamic" && mayName(storageConfigFlag, "KvtierHiCache") {
-		return pageSize, checkStorageBackend(given)
-	}
-
-	for _, flag := range linkerConflicts {
-		if given.isOn(flag) {
-			return nil, fmt.Errorf("--%s rules out kvtier's linker; remove it, or configure kvtier's storage "+
-				"backend as in docs/guides/sglang.md", flag)
-		}
-	}
-	const linker = `{"linker":"KvtierLinker","linker_module_path":"kvtier.sglang"}`
-	switch {
-	case given.has(linkerFlag) && !given.isOn(linkerFlag):
-		return nil, fmt.Errorf("the engine's --config turns off %s, which kvtier needs; remove that line", linkerFlag)
-	case given.has(linkerBackendFlag) && given[linkerBackendFlag] != "dynamic":
-		return nil, fmt.Errorf("--%s selects %s instead of kvtier; remove it", linkerBackendFlag,
-			given[linkerBackendFlag])
-	case given.has(linkerConfigFlag) && !mayName(linkerConfigFlag, "KvtierLinker"):
-		return nil, fmt.Errorf("kvtier needs other values in --%s; set these there: %s", linkerConfigFlag, linker)
-	case given.isOn(storageConfigFlag):
-		return nil, fmt.Errorf("kvtier's linker does not read --%s; move its settings to linker_extra_config in --%s",
-			storageConfigFlag, linkerConfigFlag)
-	}
-	return slices.Concat(
-		pageSize,
-		given.unlessGiven(linkerFlag),
-		given.unlessGiven(linkerBackendFlag, "dynamic"),
-		given.unlessGiven(linkerConfigFlag, linker),
-	), nil
 }
 
 // endpointOption matches the adapters' option that names a node, in its JSON and dotted forms.

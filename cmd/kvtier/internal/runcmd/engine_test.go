@@ -26,6 +26,8 @@ func TestMissingArgs(t *testing.T) {
 		lostSalt = "discard kv-transfer-config.kv_connector_extra_config.kvtier.salt,"
 		storage  = "--hicache-storage-backend dynamic " +
 			`--hicache-storage-backend-extra-config {"class_name":"KvtierHiCache"}`
+		addedStorage = "--page-size 64 --enable-hierarchical-cache --hicache-storage-backend dynamic " +
+			"--hicache-storage-backend-extra-config " + storageConfig
 	)
 	for _, c := range []struct{ command, file, want, wantErr string }{
 		{command: "vllm serve m", want: vllm},
@@ -34,8 +36,8 @@ func TestMissingArgs(t *testing.T) {
 		{command: "/bin/python3.12 -u -X dev -Wignore -m vllm.entrypoints.openai.api_server", want: vllm},
 		{command: "python -um vllm.entrypoints.cli.main serve m", want: vllm},
 		{command: "python -mvllm.entrypoints.launchers.api_server.entry", want: vllm},
-		{command: "python -m sglang.launch_server --model-path m", want: sglang},
-		{command: "sglang serve m", want: sglang},
+		{command: "python -m sglang.launch_server --model-path qwen", want: sglang},
+		{command: "sglang serve qwen", want: sglang},
 
 		{command: "vllm bench serve"},
 		{command: "vllm"},
@@ -78,35 +80,41 @@ func TestMissingArgs(t *testing.T) {
 			want:    hash,
 		},
 		{
-			command: "sglang serve m " + config,
+			command: "sglang serve qwen " + config,
 			file:    "unified-cache-external-linker-config: {linker_extra_config: {salt: a}}",
 			wantErr: "linker_extra_config.salt",
 		},
 
-		{command: "sglang serve m", file: "enable-hierarchical-cache: no", want: sglang},
-		{command: "sglang serve m --page-size=16", want: linker},
-		{command: "sglang serve m --page-size 1 " + config, want: backend},
-		{command: "sglang serve m", file: "page_size: 16\nenable-lmcache: false", want: linker},
-		{command: "sglang serve m", file: "enable-unified-cache-external-linker: false", wantErr: "turns off"},
-		{command: "sglang serve m --unified-cache-external-linker-backend mooncake", wantErr: "selects mooncake"},
-		{command: "sglang serve m --unified-cache-external-linker-config {}", wantErr: "KvtierLinker"},
-		{command: "sglang serve m --enable-hierarchical-cache", wantErr: "--enable-hierarchical-cache"},
-		{command: "sglang serve m --enable-hierarchical-cache " + storage, want: "--page-size 64"},
-		{command: "sglang serve m --disaggregation-mode decode " + storage, want: "--page-size 64"},
-		{command: "sglang serve m " + storage, wantErr: "without --enable-hierarchical-cache"},
-		{command: "sglang serve m --enable-hierarchical-cache " + storage + " " + config, wantErr: "does not read"},
-		{command: `sglang serve m --hicache-storage-backend-extra-config {"salt":"a"}`, wantErr: "does not read"},
-	} {
-		command := strings.Fields(c.command)
-		if c.file != "" {
-			path := filepath.Join(t.TempDir(), "engine.yaml")
-			if err := os.WriteFile(path, []byte(c.file), 0o600); err != nil {
-				t.Fatal(err)
-			}
-			command = append(command, "--config", path)
-		}
+		{command: "sglang serve qwen", file: "enable-hierarchical-cache: no", want: sglang},
+		{command: "sglang serve qwen --page-size=16", want: linker},
+		{command: "sglang serve qwen --page-size 1 " + config, want: backend},
+		{command: "sglang serve qwen", file: "page_size: 16\nenable-lmcache: false", want: linker},
+		{command: "sglang serve qwen", file: "enable-unified-cache-external-linker: false", wantErr: "turns off"},
+		{command: "sglang serve qwen --unified-cache-external-linker-backend mooncake", wantErr: "selects mooncake"},
+		{command: "sglang serve qwen --unified-cache-external-linker-config {}", wantErr: "KvtierLinker"},
+		{command: "sglang serve qwen --enable-hierarchical-cache", wantErr: "--enable-hierarchical-cache"},
+		{command: "sglang serve qwen --enable-hierarchical-cache " + storage, want: "--page-size 64"},
+		{command: "sglang serve qwen --enable-hicache " + storage, want: "--page-size 64"},
+		{command: "sglang serve qwen --disaggregation-mode decode " + storage, want: "--page-size 64"},
+		{command: "sglang serve qwen " + storage, wantErr: "without --enable-hierarchical-cache"},
+		{command: "sglang serve qwen --enable-hierarchical-cache " + storage + " " + config, wantErr: "does not read"},
+		{command: `sglang serve qwen --hicache-storage-backend-extra-config {"salt":"a"}`, wantErr: "does not read"},
 
-		added, err := missingArgs(command)
+		{command: "sglang serve qwen --tp 8 --dcp-size 8 --pp-size 1 --attn-cp-size 1", want: sglang},
+		{command: "sglang serve qwen --pp-size 2", want: addedStorage},
+		{command: "sglang serve qwen --pipeline-par=2", want: addedStorage},
+		{command: "sglang serve qwen", file: "pipeline_parallel_size: 2", want: addedStorage},
+		{command: "sglang serve qwen --pp-size 1", file: "pipeline_parallel_size: 2", want: sglang},
+		{command: "sglang serve qwen --attention-context-parallel-size 8", want: addedStorage},
+		{command: "sglang serve qwen --enable-prefill-cp", want: addedStorage},
+		{command: "sglang serve qwen --enable-unified-memory", want: addedStorage},
+		{command: "sglang serve qwen --pp-size 2 --enable-hicache " + storage, want: "--page-size 64"},
+		{command: "sglang serve qwen --pp-size 2 --decode-context-parallel-size 8", wantErr: "cannot cache"},
+		{command: "sglang serve qwen --pp-size 2 --dcp-size 8 --enable-hicache " + storage, wantErr: "cannot cache"},
+		{command: "sglang serve qwen --pp-size 2 --disable-radix-cache", wantErr: "--disable-radix-cache rules out"},
+		{command: "sglang serve qwen --enable-kv-cache-sharding", wantErr: "rules out both"},
+	} {
+		added, err := missingArgs(withConfigFile(t, c.command, c.file))
 		if c.wantErr != "" {
 			if err == nil || !strings.Contains(err.Error(), c.wantErr) {
 				t.Errorf("%s with file %q: error %v, want %q", c.command, c.file, err, c.wantErr)
@@ -115,4 +123,17 @@ func TestMissingArgs(t *testing.T) {
 			t.Errorf("%s with file %q:\ngot  %s (error %v)\nwant %s", c.command, c.file, got, err, c.want)
 		}
 	}
+}
+
+// withConfigFile splits a command into words, and gives it a --config file with the given text, if there is any.
+func withConfigFile(t *testing.T, command, text string) []string {
+	t.Helper()
+	if text == "" {
+		return strings.Fields(command)
+	}
+	path := filepath.Join(t.TempDir(), "engine.yaml")
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return append(strings.Fields(command), "--config", path)
 }

@@ -19,7 +19,7 @@ import (
 // explainCommand prints what the command line already shows about missing hits. The summary would come too late,
 // because a server runs for weeks.
 func (s *supervisor) explainCommand(node sample) {
-	if complete, _ := findEngine(s.job.args); complete == nil {
+	if engine, _ := findEngine(s.job.args); engine == noEngine {
 		s.log.Printf("added no arguments, because the command is not a vLLM or SGLang server; if it wraps one, give " +
 			"it the arguments that kvtier run --dry-run prints for that engine, or put the wrapper before kvtier run")
 	} else if s.asGiven {

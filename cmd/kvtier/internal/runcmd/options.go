@@ -1,11 +1,13 @@
 package runcmd
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 
 	"go.yaml.in/yaml/v3"
@@ -65,7 +67,18 @@ func parseOptions(args []string, known ...string) (given options, replaced []opt
 	return given, replaced, nil
 }
 
-// canonicalName spells a flag with dashes and in full. The JSON keys that follow a dot keep their underscores.
+// aliases maps the other names of flags that take a value to the names that this package uses.
+var aliases = map[string]string{
+	"model":                           modelFlag,
+	"tensor-parallel-size":            tpFlag,
+	"pipeline-parallel-size":          ppFlag,
+	"data-parallel-size":              dpFlag,
+	"decode-context-parallel-size":    dcpFlag,
+	"attention-context-parallel-size": cpFlag,
+}
+
+// canonicalName spells a flag with dashes and in full, and resolves an alias. The JSON keys that follow a dot keep
+// their underscores.
 func canonicalName(name string, known []string) string {
 	flag, _, _ := strings.Cut(name, ".")
 	keys := name[len(flag):]
@@ -74,7 +87,7 @@ func canonicalName(name string, known []string) string {
 	if i >= 0 && !slices.Contains(known, flag) {
 		flag = known[i]
 	}
-	return flag + keys
+	return cmp.Or(aliases[flag], flag) + keys
 }
 
 func (o options) has(name string) bool {
@@ -85,6 +98,12 @@ func (o options) has(name string) bool {
 func (o options) isOn(name string) bool {
 	// The engines read YAML 1.1, in which "no" and "off" are false too.
 	return o.has(name) && !slices.Contains([]string{"false", "no", "off", "null"}, strings.ToLower(o[name]))
+}
+
+// count returns the value of a flag that counts something, such as ranks. It is 1 unless a larger number is given.
+func (o options) count(name string) int64 {
+	n, _ := strconv.ParseInt(o[name], 10, 32) // the engine reports a malformed value
+	return max(n, 1)
 }
 
 // unlessGiven returns the flag with its value, or nothing if the user has given that flag.

@@ -1,7 +1,8 @@
 // Package runcmd implements "kvtier run", which runs an engine with a cache.
 //
-// engine.go completes the engine's arguments, which options.go parses. node.go runs "kvtier serve" as a private
-// node, job.go gives the engine its signals and the terminal, and supervise.go waits for both processes.
+// engine.go completes the engine's arguments, which options.go parses. For SGLang, sglang.go chooses the adapter,
+// hicache.go says how to replace HiCache, and pagesize.go chooses the page size. node.go runs "kvtier serve" as a
+// private node, job.go gives the engine its signals and the terminal, and supervise.go waits for both processes.
 // group.go ends what the engine leaves behind. notices.go produces the warnings at startup, and summary.go
 // the last line.
 package runcmd
@@ -68,6 +69,7 @@ Signals, the terminal and the exit code are the command's.`,
 		if err != nil {
 			return &cli.UsageError{Err: err}
 		}
+		notices := sglangNotices(args)
 		args = append(args, added...)
 
 		s := &supervisor{log: log.New(stderr, "kvtier: ", 0), job: job{args: args}, asGiven: len(added) == 0}
@@ -84,6 +86,9 @@ Signals, the terminal and the exit code are the command's.`,
 		if endpoint := givenEndpoint(args); endpoint != "" && !strings.HasSuffix(endpoint, s.socket) {
 			s.log.Printf("the engine's endpoint %s takes precedence over this run's node; remove it, or pass it "+
 				"as --socket", endpoint)
+		}
+		for _, notice := range notices {
+			s.log.Print(notice)
 		}
 		if *dryRun {
 			_, err := fmt.Fprintln(out.W, shellJoin(args...))
