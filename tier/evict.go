@@ -267,7 +267,7 @@ func (e *evictor) chooseVictimsLocked(
 func (e *evictor) protectedFromPrefetchLocked(l *level, victim, incoming *block, priority uint8) bool {
 	c, now := e.catalog, nowSeconds()
 	switch {
-	case victim.state == borrowed:
+	case victim.state == borrowed || l.isEngineHeld(victim):
 		return false
 
 	// Prefetches may hold a quarter of RAM. Without disks, that many last copies would be lost for duplicates.

@@ -301,7 +301,7 @@ func TestGrantsAfterACrash(t *testing.T) {
 		cache.Grant(cache.nsID, promptHashes(2, 10), 2*time.Minute, 0)
 		for range 79 {
 			time.Sleep(time.Minute)
-			cache.Touch(cache.nsID, promptHashes(2, 10))
+			cache.Touch(tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(2, 10)})
 		}
 		cache.expectGrants(0, 10, 0)
 

@@ -30,6 +30,7 @@ type block struct {
 	devices  uint32      // bit i is set if device i has a copy
 	parent   blockRef    // see parents.go
 	child    blockID     // the block that was linked to it last; see index.childOf
+	user     EngineID    // the engine that used it last; see engines.go
 	flags    blockFlags
 	state    ownership
 	hits     uint8 // saturates at 255
@@ -53,6 +54,8 @@ const (
 	hadChild                          // a block is linked to it, or it is forked
 	forked                            // it has had two children at once, so chains share it
 	spilledIn                         // a peer spilled it to this node, and it has had no hit since
+	engineHeld                        // its user has marked it; see index.isMarked
+	sharedUse                         // two engines have used it, or a peer or a session relies on it, so it is never marked
 
 	// The windowTracker maintains these for models with sliding-window attention.
 	interior     // its window pages are superseded
@@ -112,6 +115,9 @@ type index struct {
 
 	upcoming map[blockID]time.Time // until when a windowed fetch is expected to read it; see expectRestLocked
 
+	engines    map[EngineID]*tenant // the attached engines, each with its tenant once it has marked blocks
+	lastEngine EngineID
+
 	awaitedParents map[uint64]blockRef // by policyKey, the child that arrived first
 	onLink         func(*block)        // the block has got a parent
 }
@@ -132,6 +138,7 @@ func newIndex() *index {
 		mirrored: make(map[blockID]uint32),
 
 		upcoming:       make(map[blockID]time.Time),
+		engines:        make(map[EngineID]*tenant),
 		awaitedParents: make(map[uint64]blockRef),
 	}
 }

@@ -13,6 +13,7 @@ import (
 // The policies do not know about this rank. Each level lists its low-value copies by tenant, and evicts
 // the latest first, which removes a chain from its tail. The last level also lists its outgoing blocks
 // there (pool.go). Those that no peer has promised to keep go last, in the order that the policy chose.
+// RAM also lists the copies that exclusive engines hold (engines.go).
 //
 // A device lists its staged copies there too, and evicts the oldest first. An engine copies such pages into
 // its own cache, so they are of no use once it has released them.
@@ -53,7 +54,8 @@ func (l *level) updateLowValue(b *block) {
 
 	wasListed := list.Has(b.id)
 	list.PushBack(b.id, c.bytes())
-	if !wasListed && b.state != keptByPeer && l.index.rank(b).rank != RankLow {
+	isDuplicate := b.state == keptByPeer || l.isEngineHeld(b)
+	if !wasListed && !isDuplicate && l.index.rank(b).rank != RankLow {
 		list.Expedite(b.id)
 	}
 }
@@ -85,7 +87,9 @@ func (l *level) lowValueVictim(s *tenantShare, exclude func(*block) bool) *block
 	for tries := 0; id != 0 && tries < maxHoldCost; tries++ {
 		b := l.index.at(id)
 		id = s.lowValue.Prev(id)
-		isBeingRead := b.isPartial() && l.awaitsWindow(b, time.Now()) // see movePartial
+
+		// A peer may be reading a partial block (see movePartial), and another engine a marked one.
+		isBeingRead := (b.isPartial() || l.isEngineHeld(b)) && l.awaitsWindow(b, time.Now())
 		if !l.evictable(b) {
 			s.lowValue.Remove(b.id) // makeEvictable lists it again
 		} else if !isBeingRead && (exclude == nil || !exclude(b)) {

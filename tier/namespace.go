@@ -50,6 +50,8 @@ type namespace struct {
 
 	misses missLog
 
+	exclusiveEngines []EngineID // the attached engines that have marked its blocks
+
 	// successor is set once a purge has retired the namespace. It then accepts no new blocks.
 	successor *namespace
 }

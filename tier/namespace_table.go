@@ -32,6 +32,8 @@ type tenant struct {
 	watcher     PresenceWatcher       // may be nil
 	borrows     policy.BorrowHistory  // see borrow.go
 	refetches   refetchQueue          // see refetch.go
+
+	exclusiveEngines int // see engines.go
 }
 
 // namespaceTable holds the registered namespaces and their tenants. A namespace is a layout, a

@@ -116,8 +116,13 @@ const (
 	adoptCopy     AdoptionReason = "copy"
 )
 
-// adopt makes b an ordinary block if it is borrowed.
+// adopt makes b an ordinary block if it is borrowed, because something relies on this copy.
 func (c *catalog) adopt(b *block, reason AdoptionReason) {
+	// A session or a peer cannot read the block from the cache of an engine here.
+	if reason == adoptSession || reason == adoptMirror || reason == adoptCopy {
+		c.share(b)
+	}
+
 	if b.state == borrowed {
 		c.metrics.Adoptions[reason]++
 		c.transition(b, onAdopt)

@@ -78,6 +78,12 @@ func (c *catalog) orphanChild(l *level, b *block, parts paging.PartSet) {
 		return
 	}
 
+	// The engine that has marked b is going to save it again, and the child should then be linked to it.
+	if c.index.isMarked(b) {
+		c.index.awaitParent(child, policyKey(c.index.namespaceOf(b), &b.hash))
+		return
+	}
+
 	isLastCopy := !slices.ContainsFunc(c.levels, func(other *level) bool {
 		return other != l && other.parts(b).Contains(needed)
 	})
@@ -95,6 +101,8 @@ func (idx *index) prefixOf(b *block) policy.Prefix {
 	switch parent := idx.resolve(b.parent); {
 	case b.parent == parentOnPeer || (parent != nil && parent.state == borrowed):
 		return policy.PrefixOnPeer
+	case idx.namespaceOf(b).hasExclusiveEngine():
+		// Such an engine still holds the parent of each block that it saves, and saves that later.
 	case parent == nil && b.parent != blockRef{}:
 		return policy.PrefixLost
 	}
@@ -123,7 +131,11 @@ func (c *catalog) linkByHash(b *block, hash *paging.BlockHash) {
 	case c.wasEvicted(n, hash):
 		b.parent = evictedParent
 	}
+	idx.awaitParent(b, key)
+}
 
+// awaitParent makes adoptChild link b to the block with the given policyKey.
+func (idx *index) awaitParent(b *block, key uint64) {
 	// Bound the map by clearing it. The next read of a forgotten child links it.
 	if len(idx.awaitedParents) >= maxAwaitedParents {
 		clear(idx.awaitedParents)

@@ -33,6 +33,7 @@ type PrefetchRequest struct {
 	NUMANodes  []int              // as in FetchRequest
 	Priority   uint8              // 0 to MaxPriority; higher priorities load first
 	Deadline   time.Time          // when the pages stop being useful; required
+	Engine     EngineID           // as in FetchRequest
 
 	// MaxLoadingBytes, if positive, lowers the limit on the bytes that are loading at one time.
 	MaxLoadingBytes int64
@@ -75,6 +76,7 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 		Target:     req.Target,
 		Device:     req.Device,
 		NUMANodes:  req.NUMANodes,
+		Engine:     req.Engine,
 	})
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -87,6 +89,8 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	h.lifecycle.workers.Add(1)
 	h.prefetches++
 	f.ns.tenant.prefetches++
+
+	f.refreshForLoadLocked()
 
 	// The loads outlive this call. They end at the request's deadline, on Cancel or on Close.
 	ctx, cancel := context.WithDeadline(h.lifecycle.requestCtx, req.Deadline)

@@ -15,7 +15,8 @@ import (
 type Rank int8
 
 const (
-	// RankLow is the rank of low-value blocks and staged copies (lowvalue.go), and of outgoing copies (pool.go).
+	// RankLow is the rank of low-value blocks and staged copies (lowvalue.go), of outgoing copies (pool.go),
+	// and of engine-held copies (engines.go).
 	RankLow Rank = -1
 	// RankHandover is the rank of blocks that another engine is about to read (handover.go).
 	RankHandover Rank = policy.MaxPriority - 1
@@ -74,9 +75,10 @@ func (idx *index) rank(b *block) standing {
 	return idx.rankOf(b, 0)
 }
 
-// rank returns the rank of b's copy in l. An outgoing or staged copy does not have its block's rank.
+// rank returns the rank of b's copy in l. An outgoing, staged or engine-held copy does not have its
+// block's rank.
 func (l *level) rank(b *block) Rank {
-	if l.isOutgoing(b) || l.isStaged(b) {
+	if l.isOutgoing(b) || l.isStaged(b) || l.isEngineHeld(b) {
 		return RankLow
 	}
 	return l.standing(b).rank

@@ -32,6 +32,7 @@ type FetchRequest struct {
 	Device       int         // for HBM: index into Config.Devices
 	ResidentOnly bool        // return only pages already in the target tier
 	NoWait       bool        // if anything needs loading, return nil without side effects
+	Engine       EngineID    // the reader, if it is an attached engine
 
 	// Positions gives each block's chain position in ModeSet. If nil, blocks are consecutive from
 	// FirstBlock.
@@ -81,6 +82,7 @@ type ReserveRequest struct {
 	Local         bool               // store the blocks even if a peer has them; implied by Durable and Handover
 	MaxRows       int                // further rows get OutcomeStagingFull; 0 means no limit
 	Deadline      time.Time          // when the reservation expires; required
+	Engine        EngineID           // the writer, if it is an attached engine
 
 	// BeganAfter, if set, is what LatestPurge returned when the writer began its work. If the namespace
 	// has been purged since, every block gets OutcomePurged.

@@ -60,13 +60,18 @@ func (q *uploadQueue) mark(b *block) bool {
 
 // unmark removes b from the members, and reports whether it was one.
 func (q *uploadQueue) unmark(b *block) bool {
-	word, bit := int(b.id/64), uint64(1)<<(b.id%64)
-	if word >= len(q.members) || q.members[word]&bit == 0 {
+	if !q.has(b) {
 		return false
 	}
-	q.members[word] &^= bit
+	q.members[b.id/64] &^= 1 << (b.id % 64)
 	q.count--
 	return true
+}
+
+// has reports whether b is a member.
+func (q *uploadQueue) has(b *block) bool {
+	word, bit := int(b.id/64), uint64(1)<<(b.id%64)
+	return word < len(q.members) && q.members[word]&bit != 0
 }
 
 // pop removes a tenant's oldest entry. It returns nil if that block has left the set already.
@@ -99,6 +104,9 @@ func (u *uploadQueues) push(q *uploadQueue, idx *index, b *block) bool {
 	q.byTenant[tenant].Push(b.ref())
 	return true
 }
+
+// isQueued reports whether b waits for an upload that is not for a grant.
+func (u *uploadQueues) isQueued(b *block) bool { return u.reused.has(b) || u.rest.has(b) }
 
 // blockReused is called when b has a hit, or gets a priority.
 func (u *uploadQueues) blockReused(idx *index, b *block) {

@@ -259,6 +259,14 @@ func (w *windowTracker) recordWrite(
 		return b == nil || int(b.position) < end-n.keptBlocks
 	})
 	w.addEnd(endKey, lastWindow)
+
+	// An exclusive engine saves each window that it has kept for later requests, long after the request that
+	// computed it. So its next write is no reply that slides past this one, even if it continues the chain.
+	if n.hasExclusiveEngine() {
+		for b := range index.resolveBackward(lastWindow) {
+			w.keep(b)
+		}
+	}
 }
 
 // takeEnd notes that a write continues one of the chains with a key, and returns the blocks that are

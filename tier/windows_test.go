@@ -117,7 +117,7 @@ var windowRules = []struct {
 	}, []int{48, 64}},
 	{"a hit in the engine passes", func(w *windowNode) {
 		w.request(32, 16)
-		w.noError(w.Touch(w.nsID, promptHashes(1, 32)))
+		w.noError(w.Touch(tier.FetchRequest{Namespace: w.nsID, Hashes: promptHashes(1, 32)}))
 	}, []int{32}},
 	{"a save of stored blocks passes", func(w *windowNode) {
 		w.request(32, 16)

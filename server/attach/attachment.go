@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // attachState is the lifecycle stage of an attachment.
@@ -60,6 +61,7 @@ type Attachment struct {
 	version    string
 	protocol   uint32 // see Welcome.protocol_version
 	ranks      []uint32
+	engineID   tier.EngineID
 	group      *group // nil if not in a group
 	attachedAt time.Time
 
@@ -169,6 +171,7 @@ func (a *Attachment) Detach() {
 		rsv.space.Abort()
 	}
 
+	a.mgr.hier.RemoveEngine(a.engineID)
 	a.mgr.hier.KeepNamespaces(-1, namespaces...)
 	if a.group != nil {
 		a.mgr.groups.leave(a.group, a.ranks)
@@ -292,6 +295,25 @@ func (a *Attachment) resolveLayout(id paging.NamespaceID) (*paging.Layout, error
 		a.lastNamespace.Store(&namespaceEntry{id, layout})
 	}
 	return layout, err
+}
+
+// user returns the engine to which the tiers should attribute this attachment's reads and writes. Rank 0 stands
+// for all ranks, or their shared blocks would look as if several engines used them.
+func (a *Attachment) user() tier.EngineID {
+	if len(a.ranks) > 0 && a.ranks[0] != 0 {
+		return 0
+	}
+	return a.engineID
+}
+
+// Touch reports blocks that the engine has in its own cache. With exclusive, it will save them again before it
+// evicts them. The caller has checked that the namespace belongs to the attachment's tenant.
+func (a *Attachment) Touch(req tier.FetchRequest, exclusive bool) error {
+	if exclusive {
+		return a.mgr.hier.MarkHeld(a.engineID, req.Namespace, req.Hashes)
+	}
+	req.Engine = a.user()
+	return a.mgr.hier.Touch(req)
 }
 
 // SetPrivateHashes records that the engine's block hashes no longer follow from its tokens.

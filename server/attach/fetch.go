@@ -59,6 +59,8 @@ func (a *Attachment) pinPages(ctx context.Context, req tier.FetchRequest) (*tier
 		return nil, err
 	}
 	defer done()
+
+	req.Engine = a.user()
 	return a.mgr.hier.Fetch(ctx, req)
 }
 

@@ -169,6 +169,7 @@ func (m *Manager) Attach(
 
 	a.ctx, a.cancel = context.WithCancel(m.ctx)
 	a.fences = fenceTable{free: a.freeFences}
+	a.engineID = m.hier.AddEngine()
 
 	// Allocate the engine's memory before publishing the attachment, and roll back on any failure.
 	a.autoStaging = hello.GetStagingBytes() == 0
@@ -182,6 +183,7 @@ func (m *Manager) Attach(
 	}
 	if err != nil {
 		a.cancel()
+		m.hier.RemoveEngine(a.engineID)
 		m.memory.freeStaging(a.staging.takeExtents())
 		m.memory.freeFences(a.fences.close())
 		if a.group != nil {

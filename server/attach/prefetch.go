@@ -29,6 +29,8 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		return nil, err
 	}
 
+	req.Engine = a.user()
+
 	// HBM is scarce, so by default only the parts of this engine's ranks are promoted.
 	if req.Target == paging.TierHBM && req.Parts.IsEmpty() {
 		req.Parts = layout.PartsOfRanks(a.ranks)

@@ -83,6 +83,7 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 	}
 
 	req := r.ReserveRequest
+	req.Engine = a.user()
 	if req.Parts, err = resolvePartsOr(layout, r.Parts, layout.PartsOfRanks(a.ranks)); err != nil {
 		return nil, err
 	}

@@ -319,7 +319,7 @@ func TestSpilledBlockMovesAgainOnlyAfterAHit(t *testing.T) {
 			var received []paging.BlockHash
 			second.Tiers.ScanBlocks(func(b tier.BlockState) { received = append(received, b.ID.Hash) })
 			if isHit {
-				if err := second.Tiers.Touch(tc.NamespaceID, received); err != nil {
+				if err := second.Tiers.Touch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: received}); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -2071,7 +2071,11 @@ type LookupReport struct {
 	Tiers []byte `protobuf:"bytes,3,opt,name=tiers,proto3" json:"tiers,omitempty"`
 	// The engine has found these blocks in its own cache instead. The node counts a use of those that it
 	// stores, and ignores usable_blocks and tiers.
-	EngineHit     bool `protobuf:"varint,4,opt,name=engine_hit,json=engineHit,proto3" json:"engine_hit,omitempty"`
+	EngineHit bool `protobuf:"varint,4,opt,name=engine_hit,json=engineHit,proto3" json:"engine_hit,omitempty"`
+	// With engine_hit: the engine will save these blocks again before it evicts them, so a full node evicts them
+	// from RAM first. The mark ends with a block's next use, or with the attachment. An engine sends it on the
+	// attachment of its rank 0. Release 0.3 ignores this field.
+	Exclusive     bool `protobuf:"varint,5,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2130,6 +2134,13 @@ func (x *LookupReport) GetTiers() []byte {
 func (x *LookupReport) GetEngineHit() bool {
 	if x != nil {
 		return x.EngineHit
+	}
+	return false
+}
+
+func (x *LookupReport) GetExclusive() bool {
+	if x != nil {
+		return x.Exclusive
 	}
 	return false
 }
@@ -5123,13 +5134,14 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"B\n" +
 	"\rLookupReports\x121\n" +
-	"\areports\x18\x01 \x03(\v2\x17.kvtier.v1.LookupReportR\areports\"\x9c\x01\n" +
+	"\areports\x18\x01 \x03(\v2\x17.kvtier.v1.LookupReportR\areports\"\xba\x01\n" +
 	"\fLookupReport\x122\n" +
 	"\arequest\x18\x01 \x01(\v2\x18.kvtier.v1.LookupRequestR\arequest\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12\x14\n" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12\x1d\n" +
 	"\n" +
-	"engine_hit\x18\x04 \x01(\bR\tengineHit\"\xcd\x03\n" +
+	"engine_hit\x18\x04 \x01(\bR\tengineHit\x12\x1c\n" +
+	"\texclusive\x18\x05 \x01(\bR\texclusive\"\xcd\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +

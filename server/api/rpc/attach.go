@@ -376,7 +376,7 @@ func (s *attachStream) serveLookups(m *kvtierv1.LookupReports) {
 	caller := auth.CallerFrom(s.stream.Context())
 	var err error
 	for _, report := range m.GetReports() {
-		err = cmp.Or(err, s.pages.recordLookup(caller, report))
+		err = cmp.Or(err, s.pages.recordLookup(caller, s.att, report))
 	}
 	timer.end(err)
 }

@@ -175,7 +175,7 @@ func (p *pagesService) decodeLookup(
 }
 
 // recordLookup counts a lookup that the caller answered from its presence table.
-func (p *pagesService) recordLookup(caller auth.Caller, m *kvtierv1.LookupReport) error {
+func (p *pagesService) recordLookup(caller auth.Caller, att *attach.Attachment, m *kvtierv1.LookupReport) error {
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
 
@@ -185,7 +185,7 @@ func (p *pagesService) recordLookup(caller auth.Caller, m *kvtierv1.LookupReport
 	}
 
 	if m.GetEngineHit() {
-		return p.Hierarchy.Touch(req.Namespace, req.Hashes)
+		return att.Touch(req, m.GetExclusive())
 	}
 
 	seen := tier.Prefix{UsableBlocks: int(m.GetUsableBlocks()), Tiers: make([]paging.Tier, len(req.Hashes))}

@@ -178,7 +178,7 @@ func (w *windowCluster) testEngineHit() {
 
 	w.expectHit(w.a, chain(2, 12), 0)
 	w.expectHit(w.a, chain(2, 24), 12)
-	w.noError(w.c.Tiers.Touch(w.NamespaceID, chain(2, 24)))
+	w.noError(w.c.Tiers.Touch(tier.FetchRequest{Namespace: w.NamespaceID, Hashes: chain(2, 24)}))
 	w.addTraffic(12)
 	w.expectResumePoints(chain(2, 24), 24)
 }

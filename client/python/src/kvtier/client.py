@@ -491,23 +491,49 @@ class Client:
             ns, request, preceding, parts, report=counted, prefix_only=not all_tiers, is_chain=True
         )
 
-    def touch(self, ns: Namespace, hashes: Hashes) -> None:
-        """Tell the eviction policy that the engine has found a prefix in its own cache. Never blocks.
+    def touch(self, ns: Namespace, hashes: Hashes, *, first_block: int = 0, exclusive: bool = False) -> None:
+        """Tell the eviction policy that the engine has blocks in its own cache. Never blocks.
 
-        The report goes out with the next batch. It is dropped if the client is remote, disconnected or
-        backed up. A write of stored blocks has the same effect.
+        The report is dropped if the client is remote, disconnected or backed up. Without exclusive, it
+        goes out with the next batch and counts as a use, as a write of stored blocks does.
 
         Args:
             ns: A registered namespace.
             hashes: Block hashes from the start of the chain.
+            first_block: Leave out the blocks before this one.
+            exclusive: The engine will write the blocks again before it evicts them, so a full node may
+                evict them from RAM first. The mark goes out at once, and takes effect before this
+                client's later reads and writes. It ends with a block's next use, such as a plain touch,
+                and with the connection. Only rank 0 should send it, after all ranks have the blocks.
 
         Raises:
             InvalidError: An argument is invalid.
         """
+        packed = _pack_from(hashes, first_block)
         conn = self._reconnector.conn
-        if conn is not None and not conn.streamed and self.attached and (blocks := count_blocks(hashes)):
-            request = {"namespace_id": ns.id, "block_hashes": pack_hashes(hashes)}
-            conn.reports.add({"request": request, "engine_hit": True}, blocks)
+        if not packed or conn is None or conn.streamed or not self.attached:
+            return
+
+        request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
+        report = {"request": request, "engine_hit": True, "exclusive": exclusive}
+        if exclusive:
+            conn.reports.add_mark(report, count_blocks(packed))
+        else:
+            conn.reports.add(report, count_blocks(packed))
+
+    def _await_marks(self, conn: Connection, call_timeout: float | None) -> float | None:
+        """Let the node serve the marks of `touch` before a unary call, and return what is left of call_timeout.
+
+        Otherwise a mark could arrive after the write that was meant to end it.
+        """
+        if not conn.reports.has_unserved_marks:
+            return call_timeout
+
+        limit = (call_timeout or self.timeouts.call) / 2
+        began = time.monotonic()
+        conn.reports.await_marks(limit)
+        waited = min(time.monotonic() - began, limit)
+        return None if call_timeout is None else call_timeout - waited
 
     def _lookup_in_index(
         self,
@@ -684,6 +710,7 @@ class Client:
             prefill_tokens_per_second=prefill_rate,
             first_block=first_block,
         )
+        conn.reports.send_marks()
         if counted:
             conn.reports.send()  # a miss counts only once if the node sees its lookup first
         deadline = time.monotonic() + rpc_timeout
@@ -854,6 +881,7 @@ class Client:
                 lambda: self.lookup(ns, hashes, parts, call_timeout, mode=Mode.SET, counted=False),
             )
 
+        call_timeout = self._await_marks(conn, call_timeout)
         rpc_timeout, timeout = self._split_timeout(timeout or _DEFAULT_RESERVE_TIMEOUT, call_timeout, _RESPONSE_MARGIN)
         request = pb.ReserveRequest(
             attachment=conn.attachment,
@@ -997,6 +1025,8 @@ class Client:
             priority=priority,
             timeout=to_duration(timeout),
         )
+
+        self._await_marks(conn, None)
 
         # Progress can arrive before the response. The connection buffers it while this count is nonzero.
         with conn.lock:

@@ -57,6 +57,11 @@ class Mux:
         """Whether gRPC has taken every outgoing message."""
         return self._queue.empty()
 
+    @property
+    def backlog(self) -> int:
+        """The number of outgoing messages that gRPC has not taken yet."""
+        return self._queue.qsize()
+
     def call(self, request: pb.AttachRequest, timeout: float, waiter: Waiter | None = None) -> pb.AttachResponse:
         """Send a request and wait for its response. Errors from the node are raised.
 

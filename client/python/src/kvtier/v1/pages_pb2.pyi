@@ -337,16 +337,18 @@ class LookupReports(_message.Message):
     def __init__(self, reports: _Optional[_Iterable[_Union[LookupReport, _Mapping]]] = ...) -> None: ...
 
 class LookupReport(_message.Message):
-    __slots__ = ("request", "usable_blocks", "tiers", "engine_hit")
+    __slots__ = ("request", "usable_blocks", "tiers", "engine_hit", "exclusive")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
     ENGINE_HIT_FIELD_NUMBER: _ClassVar[int]
+    EXCLUSIVE_FIELD_NUMBER: _ClassVar[int]
     request: LookupRequest
     usable_blocks: int
     tiers: bytes
     engine_hit: bool
-    def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ..., engine_hit: bool = ...) -> None: ...
+    exclusive: bool
+    def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ..., engine_hit: bool = ..., exclusive: bool = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "first_block", "prefill_tokens_per_second", "uncounted", "windowed")
