@@ -187,9 +187,16 @@ func (f *fetch) refreshForLoadLocked() {
 	c := f.h.catalog
 	for i := range f.plannedRows {
 		f.h.mu.maybeYield(2 * lookupCost)
-		if b := f.blockLocked(i); b != nil {
-			c.recordUser(b, f.req.Engine)
-			c.ram.recordHit(hit{block: b, now: f.now, at: f.started, length: int32(f.position(len(f.rows)))})
+
+		// The policies do not know a borrowed block, and its owner keeps it.
+		b := f.blockLocked(i)
+		if b == nil || b.state == borrowed {
+			continue
 		}
+
+		// Only the policy hears of this use. The fetch that follows counts as the hit.
+		c.recordUser(b, f.req.Engine)
+		c.transition(b, onKeep)
+		c.ram.recordHit(hit{block: b, now: f.now, at: f.started, length: int32(f.req.FirstBlock + len(f.rows))})
 	}
 }

@@ -44,6 +44,14 @@ func (h *Hierarchy) CheckInvariants() {
 		}
 	}
 
+	exclusiveEngines := map[*tenant]int{}
+	for _, t := range c.index.engines {
+		exclusiveEngines[t]++
+	}
+	for _, t := range h.namespaces.tenants {
+		assertf(t.exclusiveEngines == exclusiveEngines[t], "tenant %s miscounts its exclusive engines", t.name)
+	}
+
 	var grantedBytes int64
 	saltedBytes := map[SaltHash]int64{}
 	for _, g := range c.index.grants {
@@ -116,6 +124,7 @@ func (h *Hierarchy) checkBlock(b *block) {
 	assertf((b.has(incomplete) && !b.has(dropped)) == hasKey(h.retention.incomplete, id),
 		"block %d: the incomplete flag disagrees with retention.incomplete", id)
 
+	assertf(!b.has(engineHeld) || !b.has(sharedUse), "block %d is marked although others rely on it", id)
 	if b.state == borrowed {
 		isInPolicy := slices.ContainsFunc(
 			c.levels,
@@ -163,7 +172,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 		}
 		if lvl.shareOf(b).lowValue.Has(b.id) {
 			assertf(
-				blockCopy != nil && (b.has(lowValue) || lvl.isOutgoing(b) || lvl.isStaged(b)),
+				blockCopy != nil && (b.has(lowValue) || lvl.isOutgoing(b) || lvl.isStaged(b) || lvl.isEngineHeld(b)),
 				"block %d is listed as low-value in %v",
 				b.id,
 				lvl.kind,
@@ -199,6 +208,9 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			)
 		}
 
+		isListed := lvl.shareOf(b).lowValue.Has(b.id)
+		mustBeListed := lvl.isEngineHeld(b) && blockCopy.pins == 0 && !b.has(hasTTL) // a priority expires silently
+		assertf(isListed || !mustBeListed, "%s is held by an engine, but does not go first", label)
 		assertf(!lvl.isOutgoing(b) || !blockCopy.has(inPolicy), "%s is outgoing, but in the policy", label)
 		bytesByState[b.state] += blockCopy.bytes()
 		*share.counter(blockCopy) += blockCopy.bytes()

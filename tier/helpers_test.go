@@ -32,7 +32,7 @@ type testCache struct {
 	disk              *tiertest.Faulty // the disk, in tests that inject faults
 	expectLeakedSlots bool             // slots with unfinished I/O stay allocated, so skip the final check
 
-	write tier.ReserveRequest // put takes Parent and Handover from here
+	write tier.ReserveRequest // put takes Parent, Handover and Engine from here
 }
 
 // singlePartNamespace returns a namespace whose blocks consist of a single page of pageBytes.
@@ -176,6 +176,7 @@ func (cache *testCache) putWithTimeout(
 
 		Parent:   cache.write.Parent,
 		Handover: cache.write.Handover,
+		Engine:   cache.write.Engine,
 	})
 	if err != nil {
 		cache.t.Fatal(err)

@@ -92,6 +92,8 @@ func (l *level) lowValueVictim(s *tenantShare, exclude func(*block) bool) *block
 		isBeingRead := (b.isPartial() || l.isEngineHeld(b)) && l.awaitsWindow(b, time.Now())
 		if !l.evictable(b) {
 			s.lowValue.Remove(b.id) // makeEvictable lists it again
+		} else if b.has(engineHeld) && l.rank(b) != RankLow {
+			s.lowValue.Remove(b.id) // its engine is being removed, or a scan has queued it for an upload
 		} else if !isBeingRead && (exclude == nil || !exclude(b)) {
 			return b
 		}

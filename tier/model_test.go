@@ -69,6 +69,8 @@ type modelTest struct {
 	onPeer         map[paging.BlockHash]paging.PartSet
 	peerFailsEvery atomic.Int64 // one in so many reads; 0 for none
 	openOffers     []tier.Offer
+
+	engines [2]tier.EngineID
 }
 
 // heldFetch is a fetch whose pages have not been released yet.
@@ -174,6 +176,7 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 
 		m.testCache = openCache(t, ns, setup.ramBytes, cfg, m.disks...)
 		m.setLimits(setup.limits)
+		m.engines = [2]tier.EngineID{m.AddEngine(), m.AddEngine()}
 		rounds := testutil.Rounds(120, 480)
 		for i := range rounds {
 			// A failed disk excuses broken grants, so some runs start without faults.
@@ -226,7 +229,8 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 
 // step performs one random operation.
 func (m *modelTest) step() {
-	switch op := m.rng.IntN(120); {
+	m.write.Engine = m.randomEngine()
+	switch op := m.rng.IntN(135); {
 	case op < 25:
 		m.randomPut()
 	case op < 50:
@@ -248,10 +252,35 @@ func (m *modelTest) step() {
 	case op < 114:
 		// Without a Tick, the next request must notice what has expired.
 		time.Sleep(time.Duration(m.rng.IntN(5000)) * time.Millisecond)
+	case op < 129:
+		m.randomMark()
 	default:
 		time.Sleep(time.Duration(m.rng.IntN(3000)) * time.Millisecond)
 		m.Tick()
 		m.forgetExpired(true /* hasTicked */)
+	}
+}
+
+// randomEngine mostly returns the same engine, since a block that two have used is never marked.
+func (m *modelTest) randomEngine() tier.EngineID {
+	if m.rng.IntN(16) == 0 {
+		return m.engines[1]
+	}
+	return m.engines[0]
+}
+
+// randomMark marks a random range for the step's engine, and sometimes restarts an engine.
+func (m *modelTest) randomMark() {
+	hashes, _ := m.randomRange()
+	if err := m.MarkHeld(m.write.Engine, m.nsID, hashes); err != nil {
+		m.t.Fatal(err)
+	}
+	m.recordUse(hashes)
+
+	if m.rng.IntN(4) == 0 {
+		engine := &m.engines[m.rng.IntN(len(m.engines))]
+		m.RemoveEngine(*engine)
+		*engine = m.AddEngine()
 	}
 }
 
@@ -327,6 +356,7 @@ func (m *modelTest) randomFetch() {
 		Parts:        m.randomParts(),
 		Mode:         tier.Mode(m.rng.IntN(2)),
 		ResidentOnly: m.rng.IntN(5) == 0,
+		Engine:       m.write.Engine,
 	}
 
 	if m.device != nil && m.rng.IntN(3) > 0 {
@@ -580,6 +610,7 @@ func (m *modelTest) randomPrefetch() {
 		Namespace:  m.nsID,
 		Hashes:     hashes,
 		FirstBlock: first,
+		Engine:     m.write.Engine,
 		Priority:   uint8(m.rng.IntN(101)),
 		Deadline:   time.Now().Add(time.Duration(1+m.rng.IntN(3)) * time.Second),
 	})

@@ -132,5 +132,6 @@ func (c *catalog) adopt(b *block, reason AdoptionReason) {
 // keep makes b an owned block, whatever its state, because something relies on this copy.
 func (c *catalog) keep(b *block, reason AdoptionReason) {
 	c.adopt(b, reason)
+	c.clearMark(b)
 	c.transition(b, onKeep)
 }

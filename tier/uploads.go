@@ -225,7 +225,11 @@ func (up Uploads) TakeUploads(tenant string, limit int) (blocks []paging.BlockID
 
 // EndUploads lets the eviction policy judge blocks from TakeUploads again, whether or not their upload succeeded.
 func (up Uploads) EndUploads(blocks []paging.BlockID) {
-	up.h.forEachID(blocks, up.h.catalog.endUploadHold)
+	c := up.h.catalog
+	up.h.forEachID(blocks, func(b *block) {
+		c.endUploadHold(b)
+		c.ram.updateMarked(b)
+	})
 }
 
 // forEachID is forEachBlock for blocks of any namespaces.

@@ -1,0 +1,306 @@
+package tier_test
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+func (cache *testCache) must(err error) {
+	cache.t.Helper()
+	if err != nil {
+		cache.t.Fatal(err)
+	}
+}
+
+// mark marks blocks for the engine that writes.
+func (cache *testCache) mark(hashes []paging.BlockHash) {
+	cache.t.Helper()
+	cache.must(cache.MarkHeld(cache.write.Engine, cache.nsID, hashes))
+}
+
+// putPiece stores the blocks of a chain from first on, and names their parent.
+func (cache *testCache) putPiece(hashes []paging.BlockHash, first int) {
+	cache.t.Helper()
+	cache.write.Parent = paging.ParentOf(paging.BlockHash{}, hashes, first)
+	cache.put(hashes[first:], first, allParts, tier.CommitOptions{})
+	cache.write.Parent = paging.BlockHash{}
+}
+
+// countInRAM returns how many of the blocks are in RAM. Unlike a lookup, it has no effects.
+func (cache *testCache) countInRAM(hashes []paging.BlockHash) (count int) {
+	for _, hash := range hashes {
+		if inRAM, _ := cache.inRAMAndOnDisk(hash); inRAM {
+			count++
+		}
+	}
+	return count
+}
+
+func (cache *testCache) evictionsFromRAM(reason string) int {
+	return int(cache.Metrics().Evictions[tier.TierLabel{Tier: paging.TierRAM, Label: reason}])
+}
+
+func TestMarkedBlocksGoFirstUnlessSomethingNeedsThem(t *testing.T) {
+	old, held := promptHashes(1, 16), promptHashes(2, 16)
+	fetchAs := func(c *testCache, engine tier.EngineID) {
+		c.fetch(c.t.Context(), tier.FetchRequest{Hashes: held, Engine: engine}).Release()
+	}
+	touchAs := func(c *testCache, engine tier.EngineID) {
+		c.must(c.Touch(tier.FetchRequest{Namespace: c.nsID, Hashes: held, Engine: engine}))
+	}
+
+	// Each event follows a mark. Some end it, and some also prevent the next one.
+	for name, tc := range map[string]struct {
+		event                 func(*testCache)
+		endsMark, barsNewMark bool
+	}{
+		"nothing":     {func(*testCache) {}, false, false},
+		"lookup":      {func(c *testCache) { c.lookupPrefixLen(held) }, false, false},
+		"saved again": {func(c *testCache) { c.putPrefix(held) }, true, false},
+		"own fetch":   {func(c *testCache) { fetchAs(c, c.write.Engine) }, true, false},
+		"own touch":   {func(c *testCache) { touchAs(c, c.write.Engine) }, true, false},
+		"other rank":  {func(c *testCache) { fetchAs(c, 0) }, true, false},
+		"prefetch": {func(c *testCache) {
+			p, err := c.Prefetch(tier.PrefetchRequest{
+				Namespace: c.nsID, Hashes: held, Deadline: time.Now().Add(time.Minute), Engine: c.write.Engine,
+			})
+			c.must(err)
+			p.Cancel()
+		}, true, false},
+		"engine restarts": {func(c *testCache) {
+			gone := c.write.Engine
+			c.RemoveEngine(gone)
+			c.mark(held) // a late report
+			c.write.Engine = c.AddEngine()
+		}, true, false},
+		"other engine's fetch": {func(c *testCache) { fetchAs(c, c.AddEngine()) }, true, true},
+		"other engine's touch": {func(c *testCache) { touchAs(c, c.AddEngine()) }, true, true},
+		"other engine's save": {func(c *testCache) {
+			other := *c
+			other.write.Engine = c.AddEngine()
+			other.putPrefix(held)
+		}, true, true},
+		"promise":  {func(c *testCache) { c.promises(held, tier.OfferSave, true) }, true, true},
+		"session":  {func(c *testCache) { c.must(c.Adopt(c.nsID, held, false /* mirrored */)) }, true, true},
+		"mirror":   {func(c *testCache) { c.must(c.HoldMirrored(c.nsID, held, true /* displace */)) }, true, true},
+		"priority": {func(c *testCache) { c.retain(held, paging.Retention{Priority: 1}, tier.RetainReplace) }, true, true},
+		"grant": {func(c *testCache) {
+			_, err := c.Grant(c.nsID, held, time.Hour, 0)
+			c.must(err)
+		}, true, true},
+		"handover": {func(c *testCache) {
+			c.fetch(c.t.Context(), tier.FetchRequest{Hashes: held, Handover: true}).Release()
+		}, true, true},
+	} {
+		for suffix, marksAgain := range map[string]bool{"": false, ", then marked again": true} {
+			t.Run(name+suffix, func(t *testing.T) {
+				runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+					cache.write.Engine = cache.AddEngine()
+					cache.putPrefix(old)
+					cache.putPrefix(held)
+					cache.mark(held)
+					tc.event(cache)
+
+					isMarked := !tc.endsMark
+					if marksAgain {
+						cache.mark(held)
+						isMarked = !tc.barsNewMark
+					}
+					want := 0
+					if isMarked {
+						want = 10
+					}
+
+					cache.putPrefix(promptHashes(3, ramPages-len(old)-len(held)+10))
+					if got := cache.evictionsFromRAM("engine_held"); got != want {
+						t.Errorf("%d blocks were evicted for their marks, want %d", got, want)
+					}
+					if got := cache.lookupPrefixLen(held); isMarked && got != len(held)-want {
+						t.Errorf("%d marked blocks are usable, want the first %d", got, len(held)-want)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestMarkWaitsForTheDisk(t *testing.T) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		old, held := promptHashes(1, 16), promptHashes(2, 4)
+		cache.write.Engine = cache.AddEngine()
+		cache.putDurable(old)
+		cache.putPrefix(held)
+		cache.mark(held)
+
+		// This write does not wait, so it drops any dirty victim.
+		cache.putWithTimeout(0, promptHashes(3, ramPages-len(old)-len(held)+4), 0, allParts, tier.CommitOptions{})
+		if got := cache.countInRAM(held); got != len(held) {
+			t.Fatalf("%d blocks have stayed until their write-back, want %d", got, len(held))
+		}
+
+		time.Sleep(time.Minute)
+		cache.putPrefix(promptHashes(4, len(held)))
+		if inRAM, usable := cache.countInRAM(held), cache.lookupPrefixLen(held); inRAM != 0 || usable != len(held) {
+			t.Errorf("%d written blocks are in RAM and %d are usable, want 0 and %d", inRAM, usable, len(held))
+		}
+	})
+}
+
+func TestMarkWaitsForTheUpload(t *testing.T) {
+	// A new block has a hold. A reused one is only queued.
+	for _, policy := range []tier.UploadPolicy{tier.UploadWritten, tier.UploadReused} {
+		synctest.Test(t, func(t *testing.T) {
+			cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{Uploads: policy})
+			held := promptHashes(1, 4)
+			cache.write.Engine = cache.AddEngine()
+			cache.putPrefix(held)
+			if policy == tier.UploadReused {
+				cache.putPrefix(promptHashes(2, 8))
+				cache.fetchPrefixLen(held)
+			}
+			cache.mark(held)
+
+			cache.putPrefix(promptHashes(3, 25))
+			cache.putPrefix(promptHashes(4, 30))
+			cache.putPrefix(promptHashes(5, 4))
+			if got := cache.countInRAM(held); got != len(held) {
+				t.Fatalf("policy %d: %d blocks have stayed until their upload, want %d", policy, got, len(held))
+			}
+
+			cache.Uploads().EndUploads(cache.Uploads().TakeUploads(cache.ns.Tenant, 100))
+			cache.putPrefix(promptHashes(6, len(held)))
+			if got := cache.evictionsFromRAM("engine_held"); got != len(held) {
+				t.Errorf("policy %d: %d uploaded blocks were evicted for their marks, want %d", policy, got, len(held))
+			}
+		})
+	}
+}
+
+// An engine evicts a prompt from its end, so the node gets the end first and lacks its parent for a while.
+func TestEvictedMarkedParentOrphansNoChild(t *testing.T) {
+	for name, isChildStored := range map[string]bool{"stored before": true, "saved later": false} {
+		t.Run(name, func(t *testing.T) {
+			runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+				hashes := promptHashes(1, 16)
+				cache.write.Engine = cache.AddEngine()
+				cache.putPrefix(promptHashes(2, ramPages-len(hashes)))
+				cache.putPrefix(hashes)
+				marked := hashes
+				if isChildStored {
+					marked = hashes[:8]
+				}
+				cache.mark(marked)
+				cache.putPrefix(promptHashes(3, len(marked)))
+
+				// The miss is explained like any other eviction.
+				records, _, err := cache.History(cache.nsID, hashes[:1])
+				cache.must(err)
+				cache.lookupPrefixLen(marked)
+				if newTokens := cache.Traffic()[0].NewTokens; records[0].Reason != tier.RemovalEvicted || newTokens > 0 {
+					t.Errorf("the head was %v, and %d of the missed tokens are new", records[0].Reason, newTokens)
+				}
+
+				if !isChildStored {
+					cache.putPiece(hashes, 8)
+				}
+				cache.putPrefix(promptHashes(4, 8))
+				cache.putPrefix(hashes[:8])
+				if got := cache.lookupPrefixLen(hashes); got != len(hashes) {
+					t.Errorf("%d blocks are usable, want %d", got, len(hashes))
+				}
+			})
+		})
+	}
+}
+
+// The saves that make room for a hit must not evict it, even if it is the oldest prompt and too large to pin.
+func TestPrefetchRefreshesAHitForAnExclusiveEngine(t *testing.T) {
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		hit := promptHashes(1, 30)
+		cache.write.Engine = cache.AddEngine()
+		cache.mark(promptHashes(9, 1))
+		cache.putPrefix(hit)
+		cache.putPrefix(promptHashes(2, 30))
+
+		p, err := cache.Prefetch(tier.PrefetchRequest{
+			Namespace: cache.nsID, Hashes: hit, Deadline: time.Now().Add(time.Minute),
+		})
+		cache.must(err)
+		defer p.Cancel()
+
+		cache.putPrefix(promptHashes(3, 30))
+		if got := cache.lookupPrefixLen(hit); got != len(hit) {
+			t.Errorf("%d blocks are left, want %d", got, len(hit))
+		}
+	})
+}
+
+// Prompts that take turns and do not fit get no hit if they are evicted by last use. The default policy gets some.
+func TestEvictionByLastUseIsLimitedToTheTenantOfAnExclusiveEngine(t *testing.T) {
+	for name, tc := range map[string]struct {
+		tenant          string
+		engines, remove int
+		wantHits        bool
+	}{
+		"attached":     {"", 1, 0, false},
+		"one is left":  {"", 2, 1, false},
+		"gone":         {"", 2, 2, true},
+		"other tenant": {"other", 1, 0, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{})
+				exclusive := cache
+				if tc.tenant != "" {
+					exclusive = cache.asTenant(tc.tenant)
+				}
+				for i := range tc.engines {
+					engine := cache.AddEngine()
+					cache.must(cache.MarkHeld(engine, exclusive.nsID, promptHashes(1, 1)))
+					if i < tc.remove {
+						cache.RemoveEngine(engine)
+					}
+				}
+
+				hits := 0
+				for request := range 600 {
+					hashes := promptHashes(request%40, 8)
+					usable := cache.fetchPrefixLen(hashes)
+					hits += usable
+					if usable < len(hashes) {
+						cache.putPiece(hashes, usable)
+					}
+				}
+				if (hits > 0) != tc.wantHits {
+					t.Errorf("%d blocks have hit", hits)
+				}
+			})
+		})
+	}
+}
+
+func TestMarkedBlocksAreNotOfferedToPeers(t *testing.T) {
+	withFullDisk(t, func(t *testing.T, cache *testCache) {
+		cache.write.Engine = cache.AddEngine()
+		for id := range 8 {
+			cache.mark(promptHashes(id, 8))
+		}
+
+		cold, _ := cache.Cluster().ColdBlocks()
+		victims, _ := cache.Cluster().TakeVictims(1<<30, anyTenant)
+		if offers := slices.Concat(cold, victims); len(offers) > 0 {
+			t.Errorf("got %d offers", len(offers))
+		}
+
+		cache.RemoveEngine(cache.write.Engine)
+		if victims, _ = cache.Cluster().TakeVictims(1<<30, anyTenant); len(victims) == 0 {
+			t.Error("nothing is spilled after the engine has gone")
+		}
+	})
+}
