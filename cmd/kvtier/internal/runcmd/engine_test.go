@@ -102,6 +102,14 @@ func TestMissingArgs(t *testing.T) {
 
 		{command: "sglang serve qwen --tp 8 --dcp-size 8 --pp-size 1 --attn-cp-size 1", want: sglang},
 		{command: "sglang serve qwen --pp-size 2", want: addedStorage},
+		{
+			command: "sglang serve qwen --attn-cp-size 8 --enable-dsa-cache-layer-split",
+			want:    addedStorage + " --hicache-mem-layout layer_first",
+		},
+		{
+			command: "sglang serve qwen --attn-cp-size 8 --enable-dsa-cache-layer-split --hicache-mem-layout page_first",
+			wantErr: "only with --hicache-mem-layout layer_first",
+		},
 		{command: "sglang serve qwen --pipeline-par=2", want: addedStorage},
 		{command: "sglang serve qwen", file: "pipeline_parallel_size: 2", want: addedStorage},
 		{command: "sglang serve qwen --pp-size 1", file: "pipeline_parallel_size: 2", want: sglang},

@@ -29,6 +29,12 @@ const (
 	unifiedMemoryFlag = "enable-unified-memory"
 )
 
+// SGLang's flags that decide on the layout of HiCache's host cache.
+const (
+	layerSplitFlag = "enable-dsa-cache-layer-split"
+	hostLayoutFlag = "hicache-mem-layout"
+)
+
 // The values of linkerConfigFlag and storageConfigFlag that select kvtier's adapters.
 const (
 	linkerConfig  = `{"linker":"KvtierLinker","linker_module_path":"kvtier.sglang"}`
@@ -43,7 +49,7 @@ var cacheConflicts = []string{"enable-lmcache", "disable-radix-cache", "enable-k
 var sglangFlags = slices.Concat(
 	[]string{linkerFlag, linkerBackendFlag, linkerConfigFlag, hicacheFlag, hicacheAliasFlag},
 	[]string{storageFlag, storageConfigFlag, hicacheSizeFlag, hicacheRatioFlag, hicachePolicyFlag, serversFlag},
-	[]string{tpFlag, ppFlag, dpFlag, cpFlag, dcpFlag, prefillCPFlag, unifiedMemoryFlag},
+	[]string{tpFlag, ppFlag, dpFlag, cpFlag, dcpFlag, prefillCPFlag, unifiedMemoryFlag, layerSplitFlag, hostLayoutFlag},
 	cacheConflicts, pageSizeFlags, slices.Sorted(maps.Keys(aliases)),
 )
 
@@ -84,8 +90,27 @@ func sglangArgs(args []string) ([]string, error) {
 		return nil, err
 	}
 
+	layout, err := hostLayoutArgs(given)
+	if err != nil {
+		return nil, err
+	}
+
 	pageSize, _ := pageSizeArgs(given)
-	return append(pageSize, adapter...), nil
+	return slices.Concat(pageSize, adapter, layout), nil
+}
+
+// hostLayoutArgs returns the layout that HiCache needs if the ranks divide the layers among them. With its default,
+// SGLang starts, but crashes when it first copies a page to the host.
+func hostLayoutArgs(given options) ([]string, error) {
+	const layout = "layer_first"
+	switch {
+	case !given.isOn(layerSplitFlag):
+		return nil, nil
+	case given.has(hostLayoutFlag) && given[hostLayoutFlag] != layout:
+		return nil, fmt.Errorf("with --%s, HiCache can copy pages only with --%s %s; use that", layerSplitFlag,
+			hostLayoutFlag, layout)
+	}
+	return given.unlessGiven(hostLayoutFlag, layout), nil
 }
 
 // sglangNotices explains the choices of sglangArgs that cost hits or memory. It returns nothing for other commands.
