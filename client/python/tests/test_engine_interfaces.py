@@ -56,6 +56,8 @@ UNUSED = {
         "_offload_node",
         "cache",
         "anchor_node_id",
+        "component",
+        "tree_slots",
         "scheduler_recv_time",
     },
 }

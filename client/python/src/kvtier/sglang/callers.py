@@ -65,6 +65,13 @@ def scheduler() -> Any:
     return found["self"] if found else None
 
 
+def radix_tree() -> Any:
+    """Return the core of the radix tree that SGLang is creating an adapter for, or None if it is not on the stack."""
+    building = _locals("registry", "create_unified_radix_cache")
+    cache = building["cache"] if building else getattr(scheduler(), "tree_cache", None)
+    return getattr(cache, "tree_core", None)
+
+
 def _after_node(caller: dict[str, Any], node: Any, keys: list[str], request: Any) -> Chain:
     prefix = _path_keys(caller, node)
     return Chain(prefix + keys, len(prefix), request.session_id or "", request)

@@ -10,8 +10,9 @@ SGLang's modules are imported late, so that the linker can report an incompatibl
 
 from __future__ import annotations
 
+import functools
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,6 +25,7 @@ from kvtier._integration.jobs import Shard
 from kvtier._integration.nans import Field, PageCheck
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.sglang import nans
+from kvtier.sglang.heads import HeadReplicas
 from kvtier.types import MAX_PAGE_BYTES, Part
 
 GROUPS = ("kv", "swa", "mamba")  # SGLang's pool names, by group number
@@ -31,19 +33,14 @@ GROUPS = ("kv", "swa", "mamba")  # SGLang's pool names, by group number
 # Pages of this size fit a copier's device buffer. Changing it changes the namespaces of divided states.
 _DIVIDED_PAGE_BYTES = 32 << 20
 
-# These shard their KV heads with QKVParallelLinear, which gives consecutive ranks the same head if
-# there are fewer heads than ranks. Other models may arrange them differently.
-_REPLICATING_MODELS = {
-    f"{family}ForCausalLM" for family in ("Llama", "Mixtral", "Qwen2", "Qwen2Moe", "Qwen3", "Qwen3Moe", "Glm4Moe")
-}
-
 
 @dataclass(frozen=True)
 class _Buffers:
     """One of SGLang's pools, as a DevicePoolEntry."""
 
     entry: Any
-    replicas: int  # consecutive ranks that hold the same bytes
+    replicas: int  # the number of ranks that hold the same bytes
+    stride: int = 1  # the distance between those ranks
 
 
 class DevicePools:
@@ -65,11 +62,11 @@ class DevicePools:
         try:
             pools = _find_pools(server_args, params, components, self.ranks)
         except (ValueError, AssertionError) as e:  # SGLang raises both for pools that it cannot link
-            raise IncompatibleError(f"the linker cannot copy this KV cache: {e}; use the storage backend") from e
+            raise IncompatibleError(f"the linker cannot copy this KV cache: {e}; {_alternative()}") from e
 
-        by_kind: dict[tuple[int, int], list[Any]] = defaultdict(list)
+        by_kind: dict[tuple[int, int, int], list[Any]] = defaultdict(list)
         for pool in pools:
-            by_kind[GROUPS.index(str(pool.entry.indices_from_pool)), pool.replicas].append(pool.entry)
+            by_kind[GROUPS.index(str(pool.entry.indices_from_pool)), pool.replicas, pool.stride].append(pool.entry)
         self.names = {pool.entry.indices_from_pool for pool in pools}
         self.device = pools[0].entry.kv_buffer[0].device
         self.first_pool = pools[0].entry.device_pool
@@ -80,10 +77,9 @@ class DevicePools:
         self.checks: dict[Shard, PageCheck] = {}
         self.parts: list[Part] = []
         fields = nans.fields_by_address(params)
-        for (number, replicas), entries in sorted(by_kind.items()):
+        for (number, replicas, stride), entries in sorted(by_kind.items()):
             for blocks, check, digest in _views(entries, fields):
-                for first in range(0, self.ranks, replicas):
-                    ranks = tuple(range(first, first + replicas))
+                for ranks in _replica_sets(self.ranks, replicas, stride):
                     shard = Shard(number, ranks, blocks.page_bytes, check.layers, digest)
                     self.parts.append(Part(shard.name, shard.page_bytes, 1, last_blocks[number], shard.ranks))
                     if self.rank in shard.ranks:
@@ -97,6 +93,14 @@ class DevicePools:
         if not whole or len(ids) != pages or (ids <= 0).any():  # SGLang's page 0 is padding
             raise InvalidError(f"{len(indices)} slots of pool {GROUPS[group]} are not {pages} whole pages")
         return list(ids.tolist())
+
+
+def _replica_sets(ranks: int, replicas: int, stride: int) -> Iterator[tuple[int, ...]]:
+    """Yield each set of ranks that hold the same bytes."""
+    span = replicas * stride
+    for start in range(0, ranks, span):
+        for first in range(start, start + stride):
+            yield tuple(range(first, start + span, stride))
 
 
 def _views(entries: Sequence[Any], fields: dict[int, Field]) -> Iterator[tuple[Blocks, PageCheck, str]]:
@@ -132,19 +136,15 @@ def _divide(sizes: dict[str, int]) -> list[dict[str, int]]:
 
 def _find_pools(server_args: Any, params: Any, components: set[Any], ranks: int) -> list[_Buffers]:
     """List the pools of the model and of its drafts. Raises ValueError if one is not supported."""
-    from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import resolve_hybrid_device_pool_group
     from sglang.srt.runtime_context import get_parallel
 
-    if params.attn_cp_size > 1 or get_parallel().dcp_enabled:
+    if params.attn_cp_size > 1:
         raise ValueError("context parallelism divides its tokens among the ranks")
 
     cache = params.token_to_kv_pool_allocator.get_kvcache()
-    pools = _plain_pools(server_args, params, cache, ranks)
+    pools = None if get_parallel().dcp_enabled else _plain_pools(server_args, params, cache, ranks)
     if pools is None:
-        group = resolve_hybrid_device_pool_group(
-            kvcache=cache, page_size=params.page_size, params=params, components=components
-        )
-        pools = [_Buffers(e, ranks if group.rank_replicated or e.tp_replicated else 1) for e in group.entries]
+        pools = _described_pools(params, cache, components, ranks)
 
     for pool in pools:
         layout = getattr(pool.entry.device_pool, "kv_cache_layout", "nhd")
@@ -159,6 +159,27 @@ def _find_pools(server_args: Any, params: Any, components: set[Any], ranks: int)
     return pools
 
 
+def _described_pools(params: Any, cache: Any, components: set[Any], ranks: int) -> list[_Buffers]:
+    """List the pools as SGLang describes them to a linker."""
+    from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import resolve_hybrid_device_pool_group
+    from sglang.srt.runtime_context import get_parallel
+
+    group = resolve_hybrid_device_pool_group(
+        kvcache=cache, page_size=params.page_size, params=params, components=components
+    )
+    if get_parallel().dcp_enabled and not group.entries[0].dcp_sharded:
+        raise ValueError("SGLang does not say how the ranks divide its pages")
+
+    pools = []
+    for entry in group.entries:
+        # Under decode context parallelism, consecutive ranks take turns at holding a token. Each keeps its
+        # share of one of the tree's pages in a smaller page, which has the same number.
+        shares = get_parallel().attn_dcp_size if entry.dcp_sharded else 1
+        is_replicated = group.rank_replicated or entry.tp_replicated
+        pools.append(_Buffers(entry, ranks // shares, stride=shares) if is_replicated else _Buffers(entry, 1))
+    return pools
+
+
 def _plain_pools(server_args: Any, params: Any, cache: Any, ranks: int) -> list[_Buffers] | None:
     """List the pools of the common models, which SGLang does not describe to a linker. None for others.
 
@@ -169,36 +190,37 @@ def _plain_pools(server_args: Any, params: Any, cache: Any, ranks: int) -> list[
     from sglang.srt.mem_cache.hybrid_cache import linker_pool_assembler as assembler
     from sglang.srt.mem_cache.swa_memory_pool import SWAKVPool
 
+    # Each pool, with the name of its slots and a function that counts the ranks which hold one of its heads.
+    heads = HeadReplicas(server_args, ranks)
+    found: list[tuple[Any, Any, Callable[[], int]]]
     if type(cache) is SWAKVPool:
-        targets = [(PoolName.KV, cache.full_kv_pool), (PoolName.SWA, cache.swa_kv_pool)]
+        found = [(cache.full_kv_pool, PoolName.KV, heads.of_full_layers)]
+        found += [(cache.swa_kv_pool, PoolName.SWA, heads.of_window_layers)]
+    elif type(cache) is memory_pool.MiniMaxSparseKVPool:
+        indexers = (pool for pool in (cache.index_kv_pool, cache.index_k_pool) if pool is not None)
+        found = [(cache.main_pool, PoolName.KV, heads.of_full_layers)]
+        found += [(pool, PoolName.KV, heads.of_indexer) for pool in indexers]
     else:
-        targets = [(PoolName.KV, cache.full_kv_pool if type(cache) is memory_pool.HybridLinearKVPool else cache)]
-    drafts = []
+        pool = cache.full_kv_pool if type(cache) is memory_pool.HybridLinearKVPool else cache
+        found = [(pool, PoolName.KV, heads.of_all_layers)]
     for draft in (*params.mtp_draft_device_pools, *params.sidecar_draft_device_pools):
         pool = draft.full_kv_pool if type(draft) is memory_pool.HybridLinearKVPool else draft
-        drafts.append((PoolName.SWA if draft.follows_target_swa_ids else PoolName.KV, pool))
-    if any(type(p) not in (memory_pool.MHATokenToKVPool, memory_pool.MLATokenToKVPool) for _, p in targets + drafts):
+        name = PoolName.SWA if draft.follows_target_swa_ids else PoolName.KV
+        found.append((pool, name, functools.partial(heads.of_draft, draft)))
+
+    plain_types = (memory_pool.MHATokenToKVPool, memory_pool.MHATokenToKOnlyPool, memory_pool.MLATokenToKVPool)
+    if any(type(pool) not in plain_types for pool, _, _ in found):
         return None
 
     pools = []
-    for number, (name, pool) in enumerate(targets + drafts):
+    for pool, name, count_replicas in found:
         if pool.page_size != params.page_size:
             raise ValueError(f"a pool has pages of {pool.page_size} tokens, and the radix tree of {params.page_size}")
-        if type(pool) is memory_pool.MHATokenToKVPool:
-            entry = assembler._mha_device_pool_entry(name, pool, {}, params.page_size)
-            replicas = _head_replicas(server_args, pool, ranks) if number == 0 else 1
-        else:
-            entry = assembler.DevicePoolEntry(
-                name=name,
-                indices_from_pool=name,
-                device_pool=pool,
-                components=[pool.kv_buffer],
-                layer_mapping={},
-                page_size=params.page_size,
-                rows_are_pages=False,
-            )
+        if type(pool) is memory_pool.MLATokenToKVPool:
             replicas = ranks  # latent attention has no heads to divide
-        pools.append(_Buffers(entry, replicas))
+        else:
+            replicas = count_replicas() if pool.head_num == 1 else 1
+        pools.append(_Buffers(_plain_entry(name, pool), replicas))
 
     if any(slot.component == "MAMBA" for slot in params.tree_slots):
         state = params.token_to_kv_pool_allocator.state
@@ -207,18 +229,35 @@ def _plain_pools(server_args: Any, params: Any, cache: Any, ranks: int) -> list[
     return pools
 
 
-def _head_replicas(server_args: Any, pool: Any, ranks: int) -> int:
-    """Return how many consecutive ranks are known to hold the same KV head of the target model."""
-    from sglang.srt.arg_groups.model_override_base import model_config_of
-    from sglang.srt.runtime_context import get_context
+def _plain_entry(name: Any, pool: Any) -> Any:
+    """Return the DevicePoolEntry of a pool of keys and values, of keys alone, or of latent vectors."""
+    from sglang.srt.mem_cache import memory_pool
+    from sglang.srt.mem_cache.hybrid_cache import linker_pool_assembler as assembler
 
+    if type(pool) is memory_pool.MHATokenToKVPool:
+        return assembler._mha_device_pool_entry(name, pool, {}, pool.page_size)
+    return assembler.DevicePoolEntry(
+        name=name,
+        indices_from_pool=name,
+        device_pool=pool,
+        components=[pool.k_buffer if type(pool) is memory_pool.MHATokenToKOnlyPool else pool.kv_buffer],
+        layer_mapping={},
+        page_size=pool.page_size,
+        rows_are_pages=False,
+    )
+
+
+def _alternative() -> str:
+    """Say what the user can do about a KV cache that the linker cannot copy."""
+    from sglang.srt.runtime_context import get_context, get_parallel
+
+    # With these settings, SGLang refuses HiCache, or any storage backend but its own.
     args = get_context().resolved_server_args_dict()
-    pads_heads = args["device"] != "cuda"  # on a CPU, SGLang adds empty heads instead of replicating
-    has_rank_scales = bool(args["quantization_param_path"])
-    if ranks == 1 or ranks != args["tp_size"] or pool.head_num != 1 or pads_heads or has_rank_scales:
-        return 1
-
-    model = model_config_of(server_args)
-    heads = int(model.get_total_num_kv_heads())
-    is_listed = model.hf_config.architectures[0] in _REPLICATING_MODELS and args["model_impl"] != "transformers"
-    return ranks // heads if is_listed and ranks % heads == 0 else 1
+    changes = []
+    if "fp4" in args["kv_cache_dtype"]:
+        changes.append("use --kv-cache-dtype fp8_e4m3")
+    if args["enable_int8_mamba_checkpoint"]:
+        changes.append("remove --enable-int8-mamba-checkpoint")
+    if get_parallel().dcp_enabled and not changes:
+        changes.append("remove --dcp-size")
+    return f"{' and '.join(changes)}, or run without kvtier" if changes else "use the storage backend"

@@ -29,7 +29,7 @@ from kvtier._integration.checkpoint import (
 )
 from kvtier.errors import InvalidError
 from kvtier.hashing import SGLANG
-from kvtier.sglang import weights
+from kvtier.sglang import callers, weights
 from kvtier.types import BLOCK_HASH_BYTES, EngineInstance
 
 log = logging.getLogger("kvtier")
@@ -75,7 +75,7 @@ class Engine:
     model: str  # the checkpoint
     aliases: tuple[str, ...]  # other names that users know it by
     revision: str  # covers the weights and the settings that affect the KV cache
-    hashes_bigrams: bool  # with EAGLE, a key covers each token together with the next
+    hashes_bigrams: bool  # whether a key covers each token together with the next
     hash_algorithm: str = SGLANG
 
     def instance(self, url: str, block_tokens: int = 0) -> EngineInstance:
@@ -146,16 +146,15 @@ def _engine_id() -> str:
     return bytes(store.compare_set("kvtier/engine", "", candidate)).decode()
 
 
-def identify(revision: str, storage_name: str = "") -> Engine:
+def identify(revision: str, storage_name: str = "", params: Any = None) -> Engine:
     """Describe the running engine.
 
     Args:
         revision: The adapter's setting of that name.
         storage_name: The model name that SGLang gives to a storage backend: the served name, then
             the page format and the KV cache's data type.
+        params: The CacheInitParams that SGLang gives to a linker.
     """
-    from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
-
     try:
         args = _context().resolved_server_args_dict()
     except ValueError as e:  # not running inside an engine
@@ -184,9 +183,22 @@ def identify(revision: str, storage_name: str = "") -> Engine:
         model=model,
         aliases=model_aliases(model, path, _context().server_args.model_path, args["served_model_name"]),
         revision="+".join(filter(None, (revision, commit, _fingerprint(args, storage_name)))),
-        hashes_bigrams=SpeculativeAlgorithm.from_string(args["speculative_algorithm"]).is_eagle(),
+        hashes_bigrams=_hashes_bigrams(args, params),
         hash_algorithm=algorithm + media_suffix(_config_text(args).decode(errors="replace")),
     )
+
+
+def _hashes_bigrams(args: dict[str, Any], params: Any) -> bool:
+    """Return whether SGLang's keys cover pairs of tokens. They do with EAGLE or MTP, unless the tree has states."""
+    from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
+
+    if (tree := callers.radix_tree()) is not None:
+        return bool(tree.is_eagle)
+
+    # A linker that is attached to a running engine cannot reach the tree, and a decode engine may have none.
+    if params is not None:
+        return bool(params.is_eagle) and all(slot.component != "MAMBA" for slot in params.tree_slots)
+    return bool(SpeculativeAlgorithm.from_string(args["speculative_algorithm"]).is_eagle())
 
 
 def spans_servers(ranks: int) -> bool:

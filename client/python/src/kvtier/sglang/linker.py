@@ -37,6 +37,7 @@ from kvtier._integration.settings import CommonSettings, Options
 from kvtier.sglang import callers, keys, metrics, nans, weights
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.hooks import observe
+from kvtier.sglang.page_size import check_page_size
 from kvtier.sglang.purges import PurgeFence
 from kvtier.sglang.release import Release
 from kvtier.sglang.sharing import compare_ranks
@@ -47,7 +48,6 @@ log = logging.getLogger("kvtier")
 
 _PAGE_FORMAT_VERSION = 1  # bump when the arrangement of a page changes
 _LOAD_SECONDS_PER_TOKEN = 0.25 / 1024  # what SGLang's default policy lets a request wait
-_MIN_EFFICIENT_PAGE_TOKENS = 16
 _WRAPPER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinkerWrapper"
 
 
@@ -122,7 +122,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             pools.checks.clear()
         log.info("kvtier: the check for NaN covers %s", describe_coverage(pools.checks.values()))
         self._rank = pools.rank
-        engine = keys.identify(revision)
+        engine = keys.identify(revision, params=params)
         layout = _layout(pools, params, engine)
         instance = engine.instance(engine_url, layout.block_tokens) if engine_url and pools.rank == 0 else None
         self._client = settings.connect(
@@ -142,8 +142,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._fetch_timeout = settings.fetch_timeout
         self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
 
-        if params.page_size < _MIN_EFFICIENT_PAGE_TOKENS:
-            log.warning("kvtier: each page of %d tokens is a separate block: add --page-size 64", params.page_size)
+        check_page_size(params.page_size, params.token_to_kv_pool_allocator.get_kvcache())
 
     # Lookups.
 
@@ -359,7 +358,7 @@ def _layout(pools: DevicePools, params: Any, engine: keys.Engine) -> Layout:
         engine_epoch=_PAGE_FORMAT_VERSION,
         tensor_parallel=pools.ranks,
         hash_algorithm=engine.hash_algorithm,
-        hash_lookahead=int(params.is_eagle),
+        hash_lookahead=int(engine.hashes_bigrams),
         block_tokens=params.page_size,
         parts=tuple(pools.parts),
     )

@@ -29,6 +29,7 @@ from kvtier._memory.extents import ByteArray
 from kvtier.errors import InvalidError
 from kvtier.sglang import callers, weights
 from kvtier.sglang.keys import clear, hash_keys, identify, track_flushes
+from kvtier.sglang.page_size import check_page_size
 from kvtier.sglang.pool import (
     KV,
     CopyPage,
@@ -59,6 +60,17 @@ def _parent(extra_info: Any) -> bytes:
     return hash_keys(prefix[-1:]) if prefix else b""
 
 
+def _leads_later_context_rank(config: Any) -> bool:
+    """Return whether this rank must write its MLA pages although SGLang has chosen another writer.
+
+    Under context parallelism, SGLang lets only the very first rank write them. But each context rank
+    reads its own namespace, because it may hold other layers. Without a writer there, nothing hits.
+    """
+    from sglang.srt.runtime_context import get_parallel
+
+    return bool(config.attn_cp_rank > 0 and not config.is_storage_writer and get_parallel().attn_tp_rank == 0)
+
+
 class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     """Implements HiCacheStorage. SGLang creates one per rank, then registers its host pools."""
 
@@ -87,7 +99,8 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         self._salt = settings.salt
         self._engine = identify(revision, str(storage_config.model_name))
         self._zero_copy = bool(extra.get("interface_v1"))
-        self._is_storage_writer = bool(storage_config.is_storage_writer)
+        self.requires_rank_local_backup = _leads_later_context_rank(storage_config)  # SGLang reads this
+        self._is_storage_writer = bool(storage_config.is_storage_writer) or self.requires_rank_local_backup
         self._is_first_rank = not (storage_config.tp_rank or storage_config.pp_rank or storage_config.attn_cp_rank)
         instance = self._engine.instance(engine_url) if engine_url and self._is_first_rank else None
         self._client = settings.connect("sglang", instance=instance)
@@ -107,6 +120,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         if self._enabled:
             self._pools[KV] = HostPool(mem_pool_host, KV, self._config, self._engine, self._zero_copy)
             track_flushes(mem_pool_host)
+            check_page_size(self._pools[KV].page_tokens)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         """Register an auxiliary pool of a hybrid or draft model."""

@@ -84,6 +84,11 @@ def watch_flush_requests() -> None:
     observe("managers.scheduler_components.flush_wrapper.SchedulerFlushWrapper.handle", _on_continue)
 
 
+def scheduler() -> Any:
+    """Return the scheduler whose weights are watched, or None outside an engine."""
+    return _state.scheduler
+
+
 def has_other_files() -> bool:
     """Return whether the model or a draft has loaded files that a sample of its checkpoint does not cover."""
     try:
