@@ -93,8 +93,10 @@ test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM conn
 		client/python/tests/engine_sglang_budgets.py
 
 # The replays with nodes of 1 GiB take several minutes, and so do the costs of all models' saves. .ci/run leaves
-# them out, except for DeepSeek-V4's costs.
-test-shapes: build $(PINNED)/ready ## Test public models at their real size, and the hits of recurrent hybrids
+# them out, except for DeepSeek-V4's costs. Of SGLang's recipes, which need a process for each rank, it runs two.
+test-shapes: build $(PINNED)/ready $(ENGINES)/ready ## Test public models and SGLang's recipes at their real size, and the hits of recurrent hybrids
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_vllm_shapes.py
 	$(call wheel-pytest,$(PINNED)) $(addprefix client/python/tests/engine_vllm_,hybrid.py hybrid_prefill.py)
+	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
+		client/python/tests/engine_sglang_recipes.py

@@ -36,6 +36,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import sglang_hicache_kernels
 import torch
 from launcher import Node, Nodes
 from model_shapes import dimensions
@@ -281,10 +282,8 @@ def _replace_kernels() -> None:
     allocation.get_last_loc_triton = allocation.get_last_loc_torch
     flashinfer.decode.trtllm_batch_decode_with_kv_cache_mla = lambda enable_dcp=False: None  # DCP needs this parameter
 
-    # HiCache's host pools are small here, and its copies from and to the device are left out.
     host_common._cuda_host_register = nothing
-    host_base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 1 << 30
-    l2_transfer.L2TransferEngine._prepare_transfers = lambda self, transfers: []
+    host_base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 1 << 30  # HiCache's host pools are small here
 
 
 def _replace_communication() -> None:
@@ -322,8 +321,15 @@ class Engine:
         computed: The tokens that it has prefilled.
     """
 
-    def __init__(self, path: str, flags: Sequence[str]) -> None:
-        """Start as `sglang serve --model-path PATH FLAGS` does. $SGLANG_TEST_LOG sets the log level."""
+    def __init__(self, path: str, flags: Sequence[str], hicache_copies: bool = False) -> None:
+        """Start as `sglang serve --model-path PATH FLAGS` does. $SGLANG_TEST_LOG sets the log level.
+
+        HiCache moves no bytes between the device and its host cache, unless `hicache_copies` is set.
+        """
+        if hicache_copies:
+            sglang_hicache_kernels.install()
+        else:
+            l2_transfer.L2TransferEngine._prepare_transfers = lambda self, transfers: []
         _replace_model()
         _replace_kernels()
         _replace_communication()
@@ -350,6 +356,8 @@ class Engine:
         for allocator in (self.allocator, *vars(self.allocator).values()):
             if hasattr(allocator, "use_triton_kernels"):
                 allocator.use_triton_kernels = False
+        if self.args["pp_size"] > 1:  # without a model, each stage steps on its own, with one batch at a time
+            self.scheduler.init_pp_loop_state()
         type(self.scheduler.output_streamer).stream_output = nothing
         # Without a model, the groups of DP attention need not step together.
         type(self.scheduler.dp_attn_adapter).maybe_prepare_mlp_sync_batch = lambda _, batch, *__, **___: batch
@@ -416,7 +424,11 @@ class Engine:
 
     def flush(self) -> None:
         """Empty the engine's own cache, as /flush_cache does."""
+        deadline = time.monotonic() + _HANG_SECONDS / 3
         self.step()
+        while not self.scheduler.is_fully_idle():  # the end of one transfer may start another
+            assert time.monotonic() < deadline, "the scheduler does not become idle"
+            self.step()
         assert self.scheduler.flush_cache()
 
 
