@@ -56,7 +56,8 @@ def held_when_old_blocks_go(client: kvtier.Client, ns: kvtier.Namespace) -> int:
 
 
 def prefetch(client: kvtier.Client, ns: kvtier.Namespace) -> None:
-    client.prefetch(ns, HELD).cancel()
+    client.prefetch(ns, HELD, timeout=1)
+    time.sleep(3)  # until its pins have ended, which would hide a late mark
 
 
 @pytest.mark.usefixtures("slow_reports")
@@ -82,6 +83,20 @@ def test_marked_blocks_go_first_unless_a_later_call_uses_them(
         use(client, ns)
         client.fetch(ns, chain(3, 1)).release()  # a counted fetch follows all reports
         assert held_when_old_blocks_go(client, ns) == left
+
+
+@pytest.mark.usefixtures("slow_reports")
+def test_touch_protects_blocks_from_the_next_write(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_client(node, staging_bytes=1 << 20) as client:
+        ns = client.register(SINGLE)
+        write(client, ns, OLD)
+        write(client, ns, HELD)
+        client.touch(ns, chain(3, 1), exclusive=True)  # from now on, the node evicts by last use
+        write(client, ns, chain(4, 1))  # waits for the mark
+
+        monkeypatch.setattr(Mux, "idle", False)  # no batch is ever due
+        client.touch(ns, OLD)
+        assert held_when_old_blocks_go(client, ns) == 0
 
 
 def test_mark_does_not_wait_for_the_next_batch(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -79,6 +79,10 @@ func TestMarksOnFullNodes(t *testing.T) {
 }
 
 func (e *exclusiveCluster) mark() {
+	// The harness queues reused blocks for an object store, and the mark would wait for their upload.
+	uploads := e.a.Tiers.Uploads()
+	uploads.EndUploads(uploads.TakeUploads("t", 1<<20))
+
 	if err := e.a.Tiers.MarkHeld(e.engine, e.NamespaceID, chain(1, heldBlocks)); err != nil {
 		e.T.Fatal(err)
 	}

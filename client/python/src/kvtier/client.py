@@ -495,7 +495,8 @@ class Client:
         """Tell the eviction policy that the engine has blocks in its own cache. Never blocks.
 
         The report is dropped if the client is remote, disconnected or backed up. Without exclusive, it
-        goes out with the next batch and counts as a use, as a write of stored blocks does.
+        counts as a use, as a write of stored blocks does. It then goes out with the next batch, or before
+        this client's next write.
 
         Args:
             ns: A registered namespace.
@@ -516,22 +517,13 @@ class Client:
 
         request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
         report = {"request": request, "engine_hit": True, "exclusive": exclusive}
-        if exclusive:
-            conn.reports.add_mark(report, count_blocks(packed))
-        else:
-            conn.reports.add(report, count_blocks(packed))
+        conn.reports.add_touch(report, count_blocks(packed), is_mark=exclusive)
 
-    def _await_marks(self, conn: Connection, call_timeout: float | None) -> float | None:
-        """Let the node serve the marks of `touch` before a unary call, and return what is left of call_timeout.
-
-        Otherwise a mark could arrive after the write that was meant to end it.
-        """
-        if not conn.reports.has_unserved_marks:
-            return call_timeout
-
+    def _await_touches(self, conn: Connection, call_timeout: float | None) -> float | None:
+        """Let the node serve this client's touches before a unary call, and return what is left of call_timeout."""
         limit = (call_timeout or self.timeouts.call) / 2
         began = time.monotonic()
-        conn.reports.await_marks(limit)
+        conn.reports.await_touches(limit)
         waited = min(time.monotonic() - began, limit)
         return None if call_timeout is None else call_timeout - waited
 
@@ -710,7 +702,8 @@ class Client:
             prefill_tokens_per_second=prefill_rate,
             first_block=first_block,
         )
-        conn.reports.send_marks()
+        if conn.reports.has_unserved_marks:
+            conn.reports.send_all()  # a mark must not follow the use that ends it
         if counted:
             conn.reports.send()  # a miss counts only once if the node sees its lookup first
         deadline = time.monotonic() + rpc_timeout
@@ -881,7 +874,10 @@ class Client:
                 lambda: self.lookup(ns, hashes, parts, call_timeout, mode=Mode.SET, counted=False),
             )
 
-        call_timeout = self._await_marks(conn, call_timeout)
+        # Otherwise this write could evict blocks that have been touched, or a mark could follow it and undo it.
+        if conn.reports.has_unserved_touches:
+            call_timeout = self._await_touches(conn, call_timeout)
+
         rpc_timeout, timeout = self._split_timeout(timeout or _DEFAULT_RESERVE_TIMEOUT, call_timeout, _RESPONSE_MARGIN)
         request = pb.ReserveRequest(
             attachment=conn.attachment,
@@ -1026,7 +1022,9 @@ class Client:
             timeout=to_duration(timeout),
         )
 
-        self._await_marks(conn, None)
+        # A scheduler may touch and prefetch in every step, so only a mark is worth the round trip.
+        if conn.reports.has_unserved_marks:
+            self._await_touches(conn, None)
 
         # Progress can arrive before the response. The connection buffers it while this count is nonzero.
         with conn.lock:

@@ -37,8 +37,11 @@ class LookupReports:
         self._queued_blocks = 0
         self._next_batch = 0.0
         self._warned = False
-        self._marks = 0  # calls of add_mark
-        self._served_marks = 0  # those that the node is known to have served
+
+        # Touches are numbered from 1.
+        self._touches = 0
+        self._last_mark = 0
+        self._served_touches = 0  # the node is known to have served this many
 
     @property
     def due(self) -> float:
@@ -59,40 +62,42 @@ class LookupReports:
             if len(self._queue) == 1:
                 self._wake()
 
-    def add_mark(self, report: Fields, blocks: int) -> None:
-        """Queue a report that marks blocks, and send it now unless the stream is backed up.
+    def add_touch(self, report: Fields, blocks: int, is_mark: bool) -> None:
+        """Queue a report of blocks in the engine's cache. A mark is sent now, unless the stream is backed up.
 
-        Until the mark arrives, a full node evicts other blocks in place of these.
+        Until a mark arrives, a full node evicts other blocks in place of its own.
         """
         self.add(report, blocks)
         with self._lock:
-            self._marks += 1
-        if self._mux.backlog < _MAX_BACKLOG:
-            self._send_all()
+            self._touches += 1
+            if is_mark:
+                self._last_mark = self._touches
+        if is_mark and self._mux.backlog < _MAX_BACKLOG:
+            self.send_all()
+
+    @property
+    def has_unserved_touches(self) -> bool:
+        """Whether a report from `add_touch` may not have reached the node yet."""
+        return self._served_touches < self._touches
 
     @property
     def has_unserved_marks(self) -> bool:
-        """Whether a mark may still be on its way to the node."""
-        return self._served_marks < self._marks
+        """Whether that is true of a mark."""
+        return self._served_touches < self._last_mark
 
-    def send_marks(self) -> None:
-        """Put all marks ahead of later requests on the stream."""
-        if self.has_unserved_marks:
-            self._send_all()
+    def await_touches(self, timeout: float) -> None:
+        """Wait until the node has served all touches, so that a call outside the stream cannot overtake them.
 
-    def await_marks(self, timeout: float) -> None:
-        """Wait until the node has served all marks, so that a call outside the stream cannot overtake them.
-
-        A mark is only a hint, so a failure is left to that call to find.
+        They are only hints, so a failure is left to that call to find.
         """
-        marks = self._marks
-        self._send_all()
+        touches = self._touches
+        self.send_all()
 
         # The node serves the stream in order, and answers an empty renewal at once.
         with contextlib.suppress(KvtierError):
             self._mux.call(pb.AttachRequest(renew=pb.RenewRequest()), timeout)
             with self._lock:
-                self._served_marks = max(self._served_marks, marks)
+                self._served_touches = max(self._served_touches, touches)
 
     def send_if_due(self, now: float) -> None:
         """Send a batch if it is time, unless the stream is backed up."""
@@ -108,7 +113,8 @@ class LookupReports:
         with self._lock:
             self._send_batch_locked()
 
-    def _send_all(self) -> None:
+    def send_all(self) -> None:
+        """Send every report now, ahead of later requests on the stream."""
         with self._lock:
             while self._queue:
                 self._send_batch_locked()
