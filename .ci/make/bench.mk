@@ -1,8 +1,8 @@
 ##@ Benchmarks
 
-.PHONY: bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-plots gpu-check \
-	test-bench test-bench-record test-bench-scale test-bench-peers test-bench-vllm test-bench-cluster \
-	test-bench-plots
+.PHONY: bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-sglang bench-plots \
+	gpu-check test-bench test-bench-record test-bench-scale test-bench-peers test-bench-vllm test-bench-cluster \
+	test-bench-sglang test-bench-plots
 
 # Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
 SCALE        ?= 1
@@ -39,6 +39,10 @@ bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefil
 
 bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes of one short run of bench-cluster
 	$(BENCH_CLUSTER) --check
+
+bench-sglang: build $(ENGINES)/ready ## Compare SGLang's prefill with kvtier and with HiCache (about half an hour)
+	OMP_NUM_THREADS=1 GOMAXPROCS=1 PYTHONPATH=bench/scripts:client/python/src:client/python/tests:$(ENGINES)/sglang \
+		$(ENGINE_PYTHON) -m hicache --json $(RESULTS)/sglang.json $(BENCHFLAGS)
 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py
@@ -97,6 +101,14 @@ test-bench-vllm: $(ENGINES)/ready
 test-bench-cluster:
 	rm -f $(TINY)/results/cluster.json
 	$(RUN_TINY) bench-cluster BENCHFLAGS="--runs 1 --requests 20 $(TINY_CLUSTER_CASES:%='%')"
+
+# Every system, and every scenario.
+TINY_SGLANG_CASES := two-engines-disk/* windowed/kvtier-exclusive recurrent/write_back recurrent/kvtier-exclusive \
+	dense/kvtier disk/write_back two-engines/write_through
+
+test-bench-sglang:
+	rm -f $(TINY)/results/sglang.json
+	$(RUN_TINY) bench-sglang BENCHFLAGS="--window 1 --rows 40 $(TINY_SGLANG_CASES:%='%')"
 
 # This works on a copy of the page: first with the published results, and then with those of the targets above.
 test-bench-plots:

@@ -11,6 +11,7 @@ import argparse
 import gzip
 import hashlib
 import json
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,6 +26,17 @@ SESSIONS = [f"{number:04}" for number in range(3, 740, 6) if number not in LEFT_
 START_INTERVAL_SECONDS = 60
 MAX_SESSION_SECONDS = 4 * 3600
 HASHES_PER_BLOCK = 8  # the source has a hash for every 64 tokens
+
+
+def find_workload() -> tuple[str, str]:
+    """Return the --trace that a benchmark replays, and a name that identifies its requests."""
+    public = Path(os.environ.get("KVTIER_TRACES", ""), FILE_NAME)
+    if not public.parent.is_dir():
+        sys.exit(f"KVTIER_TRACES names {public.parent}, which is not a directory")
+    if "KVTIER_TRACES" not in os.environ or not public.is_file():
+        return "agent", "the generated agent workload"
+    digest = hashlib.sha256(gzip.decompress(public.read_bytes())).hexdigest()
+    return str(public), "the public agent trace" if digest == SHA256 else f"a trace with SHA-256 {digest}"
 
 
 def flatten(requests: list[dict[str, Any]], start: float = 0) -> Iterator[tuple[float, dict[str, Any]]]:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import matplotlib.pyplot as plt
 from cluster import cases
+from hicache import cases as sglang_cases
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
@@ -78,8 +79,8 @@ class Results:
     """The committed result files."""
 
     def __init__(self) -> None:
-        self.kvtier, self.peers, self.vllm = (
-            json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm")
+        self.kvtier, self.peers, self.vllm, self.sglang = (
+            json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm", "sglang")
         )
         cluster = RESULTS / "cluster.json"
         self.cluster = json.loads(cluster.read_text()) if cluster.exists() else None
@@ -131,6 +132,11 @@ class Results:
         )
         return [ours[window] / theirs[window] for window in ours if window in theirs]
 
+    def sglang_counts(self, scenario: str, system: str, key: str) -> dict[int, int]:
+        """Return a count of a case of `make bench-sglang`, for each window in which it has run."""
+        runs = self.sglang["cases"].get(f"{scenario}/{system}", {"runs": []})["runs"]
+        return {run["window"]: run[key] for run in runs}
+
 
 # Tables.
 
@@ -174,8 +180,16 @@ def case_title(scenario: str, system: str) -> str:
     return f"{scenario.capitalize()}: {cases.SYSTEMS[system]}"
 
 
-def cluster_conditions_text(r: Results, scenarios: Container[str]) -> str:
-    measured = {name: case for name, case in r.cluster["cases"].items() if name.partition("/")[0] in scenarios}
+def format_verdict(ratios: Sequence[float]) -> str:
+    """Judge kvtier by its prefill over a baseline's, in each window."""
+    if not ratios:
+        return ""
+    ratio = statistics.median(ratios)
+    return "tie" if abs(ratio - 1) < TIE else "win" if ratio < 1 else "**loss**"
+
+
+def replay_conditions_text(result: Result, scenarios: Container[str]) -> str:
+    measured = {name: case for name, case in result["cases"].items() if name.partition("/")[0] in scenarios}
     if not measured:
         return ""
 
@@ -187,7 +201,7 @@ def cluster_conditions_text(r: Results, scenarios: Container[str]) -> str:
     loads = format_range((machine["load_average"] for machine in machines), 1)
     is_shared = any(machine["load_average"] > 2 * machine["cpus"] for machine in machines)
     return (
-        f"Measured on {dates} with {r.cluster['workload']} and build {builds}, against\n{versions}.\n"
+        f"Measured on {dates} with {result['workload']} and build {builds}, against\n{versions}.\n"
         f"The machine had {machines[0]['cpus']} CPUs, and a load average of {loads} before the runs."
         + ("\nOther jobs shared it during some of them." if is_shared else "")
     )
@@ -208,11 +222,8 @@ def prefill_table(r: Results, scenarios: Iterable[str], plot: str) -> str:
 
 def verdicts_table(r: Results, scenarios: Iterable[str]) -> str:
     def row(scenario: str, system: str, baseline: str) -> tuple[str, ...]:
-        verdict = ""
-        if ratios := r.prefill_ratios(scenario, system, baseline):
-            ratio = statistics.median(ratios)
-            verdict = "tie" if abs(ratio - 1) < TIE else "win" if ratio < 1 else "**loss**"
-        return case_title(scenario, system), cases.SYSTEMS[baseline], format_runs(ratios), verdict
+        ratios = r.prefill_ratios(scenario, system, baseline)
+        return case_title(scenario, system), cases.SYSTEMS[baseline], format_runs(ratios), format_verdict(ratios)
 
     rows = [
         row(scenario, system, baseline)
@@ -252,6 +263,42 @@ def memory_table(r: Results) -> str:
     held = ("Pages in the last tier after the warm-up", "At the end")
     header = ("Round-robin, MiB on all servers", *held, "RAM before the disks", "Staging")
     return format_table(header, map(row, ("kvtier-disk", "kvtier-ram", "mooncake-tight")))
+
+
+def sglang_table(title: str, systems: Iterable[str], cell: Callable[[str, str], str]) -> str:
+    """Format a table with a row for each scenario of `make bench-sglang`, and a column for each of the systems."""
+    rows = [(name.capitalize(), *(cell(name, system) for system in systems)) for name in sglang_cases.SCENARIOS]
+    return format_table((title, *(sglang_cases.SYSTEMS[system] for system in systems)), rows)
+
+
+def divide_by_window(dividends: dict[int, int], divisors: dict[int, int]) -> list[float]:
+    return [dividends[window] / divisors[window] for window in dividends if window in divisors]
+
+
+def sglang_prefill_table(r: Results) -> str:
+    def cell(scenario: str, system: str) -> str:
+        prefill, minimum = (r.sglang_counts(scenario, system, key) for key in ("prefill_pages", "minimum_pages"))
+        return format_runs(divide_by_window(prefill, minimum))
+
+    return sglang_table("Prefill over the minimum", sglang_cases.SYSTEMS, cell)
+
+
+def sglang_verdicts_table(r: Results) -> str:
+    def cell(scenario: str, system: str) -> str:
+        ours, theirs = (r.sglang_counts(scenario, each, "prefill_pages") for each in (system, "write_back"))
+        ratios = divide_by_window(ours, theirs)
+        return f"{format_runs(ratios)} {format_verdict(ratios)}".strip()
+
+    return sglang_table("Prefill over `write_back`'s", ("kvtier", "kvtier-exclusive"), cell)
+
+
+def sglang_bytes_table(r: Results, title: str, keys: Sequence[str], digits: int) -> str:
+    def cell(scenario: str, system: str) -> str:
+        runs = [r.sglang_counts(scenario, system, key).values() for key in keys]
+        medians = [format_median([size / MIB for size in sizes], digits) for sizes in runs if any(sizes)]
+        return " + ".join(medians) or "not run"
+
+    return sglang_table(title, sglang_cases.SYSTEMS, cell)
 
 
 def vllm_table(r: Results) -> str:
@@ -368,11 +415,11 @@ def summary_table(r: Results) -> str:
 
 
 CLUSTER_TABLES: dict[str, Callable[[Results], str]] = {
-    "cluster_conditions": lambda r: cluster_conditions_text(r, cases.DENSE | cases.ONE_SERVER),
+    "cluster_conditions": lambda r: replay_conditions_text(r.cluster, cases.DENSE | cases.ONE_SERVER),
     "three_servers": lambda r: prefill_table(r, cases.DENSE, "three-servers"),
     "one_server": lambda r: prefill_table(r, cases.ONE_SERVER, "one-server"),
     "verdicts": lambda r: verdicts_table(r, cases.DENSE),
-    "hybrid_conditions": lambda r: cluster_conditions_text(r, cases.HYBRID),
+    "hybrid_conditions": lambda r: replay_conditions_text(r.cluster, cases.HYBRID),
     "hybrid_models": lambda r: prefill_table(r, cases.HYBRID, "hybrid-models"),
     "hybrid_verdicts": lambda r: verdicts_table(r, cases.HYBRID),
     "traffic": traffic_table,
@@ -380,6 +427,11 @@ CLUSTER_TABLES: dict[str, Callable[[Results], str]] = {
 }
 TABLES = CLUSTER_TABLES | {
     "conditions": conditions_text,
+    "sglang_conditions": lambda r: replay_conditions_text(r.sglang, sglang_cases.SCENARIOS),
+    "sglang_prefill": sglang_prefill_table,
+    "sglang_verdicts": sglang_verdicts_table,
+    "sglang_saved": lambda r: sglang_bytes_table(r, "Saved, MiB", ["saved_bytes"], 0),
+    "sglang_memory": lambda r: sglang_bytes_table(r, "Pages in RAM + on disk, MiB", ["ram_bytes", "disk_bytes"], 1),
     "vllm": vllm_table,
     "peers": peers_table,
     "baselines": baselines_table,

@@ -15,8 +15,6 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import fnmatch
-import gzip
-import hashlib
 import importlib.metadata
 import itertools
 import json
@@ -103,17 +101,6 @@ def check(kvtier: str) -> None:
         sys.exit("the check failed")
 
 
-def find_workload() -> tuple[str, str]:
-    """Return the source for workload.read_trace, and a name that identifies its requests."""
-    public = Path(os.environ.get("KVTIER_TRACES", ""), agent_trace.FILE_NAME)
-    if not public.parent.is_dir():
-        sys.exit(f"KVTIER_TRACES names {public.parent}, which is not a directory")
-    if "KVTIER_TRACES" not in os.environ or not public.is_file():
-        return "agent", "the generated agent workload"
-    digest = hashlib.sha256(gzip.decompress(public.read_bytes())).hexdigest()
-    return str(public), "the public agent trace" if digest == agent_trace.SHA256 else f"a trace with SHA-256 {digest}"
-
-
 def resize(scenario: Scenario, requests: int | None, is_generated: bool) -> Scenario:
     """Adapt a scenario to --requests and to the workload."""
     if requests:
@@ -126,7 +113,7 @@ def resize(scenario: Scenario, requests: int | None, is_generated: bool) -> Scen
 
 def record(cases: list[str], windows: list[int], requests: int | None, again: bool, kvtier: str, path: Path) -> None:
     """Measure each case in those of the windows that the result file lacks."""
-    source, name = find_workload()
+    source, name = agent_trace.find_workload()
     result = json.loads(path.read_text()) if path.exists() else {"workload": name, "cases": {}}
     if result["workload"] != name:
         sys.exit(f"{path} has results for {result['workload']}, not {name}; check KVTIER_TRACES, or remove the file")
