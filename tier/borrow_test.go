@@ -107,7 +107,7 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 		}, ""},
 
 		"second read":    {read(tier.FetchRequest{}), "reuse"},
-		"engine hit":     {func(c *testCache) { _ = c.Touch(tier.FetchRequest{Namespace: c.nsID, Hashes: hashes}) }, "reuse"},
+		"engine hit":     {func(c *testCache) { c.touch(hashes) }, "reuse"},
 		"write":          {func(c *testCache) { c.putPrefix(hashes) }, "write"},
 		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, "write"},
 		"session":        {func(c *testCache) { _ = c.Adopt(c.nsID, hashes, false) }, "session"},

@@ -24,6 +24,12 @@ func (cache *testCache) mark(hashes []paging.BlockHash) {
 	cache.must(cache.MarkHeld(cache.write.Engine, cache.nsID, hashes))
 }
 
+// touch reports a hit in the cache of an unknown engine.
+func (cache *testCache) touch(hashes []paging.BlockHash) {
+	cache.t.Helper()
+	cache.must(cache.Touch(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes}))
+}
+
 // putPiece stores the blocks of a chain from first on, and names their parent.
 func (cache *testCache) putPiece(hashes []paging.BlockHash, first int) {
 	cache.t.Helper()
@@ -86,10 +92,12 @@ func TestMarkedBlocksGoFirstUnlessSomethingNeedsThem(t *testing.T) {
 			other.write.Engine = c.AddEngine()
 			other.putPrefix(held)
 		}, true, true},
-		"promise":  {func(c *testCache) { c.promises(held, tier.OfferSave, true) }, true, true},
-		"session":  {func(c *testCache) { c.must(c.Adopt(c.nsID, held, false /* mirrored */)) }, true, true},
-		"mirror":   {func(c *testCache) { c.must(c.HoldMirrored(c.nsID, held, true /* displace */)) }, true, true},
-		"priority": {func(c *testCache) { c.retain(held, paging.Retention{Priority: 1}, tier.RetainReplace) }, true, true},
+		"promise": {func(c *testCache) { c.promises(held, tier.OfferSave, true) }, true, true},
+		"session": {func(c *testCache) { c.must(c.Adopt(c.nsID, held, false /* mirrored */)) }, true, true},
+		"mirror":  {func(c *testCache) { c.must(c.HoldMirrored(c.nsID, held, true /* displace */)) }, true, true},
+		"priority": {func(c *testCache) {
+			c.retain(held, paging.Retention{Priority: 1}, tier.RetainReplace)
+		}, true, true},
 		"grant": {func(c *testCache) {
 			_, err := c.Grant(c.nsID, held, time.Hour, 0)
 			c.must(err)
@@ -202,7 +210,8 @@ func TestEvictedMarkedParentOrphansNoChild(t *testing.T) {
 				records, _, err := cache.History(cache.nsID, hashes[:1])
 				cache.must(err)
 				cache.lookupPrefixLen(marked)
-				if newTokens := cache.Traffic()[0].NewTokens; records[0].Reason != tier.RemovalEvicted || newTokens > 0 {
+				newTokens := cache.Traffic()[0].NewTokens
+				if records[0].Reason != tier.RemovalEvicted || newTokens > 0 {
 					t.Errorf("the head was %v, and %d of the missed tokens are new", records[0].Reason, newTokens)
 				}
 

@@ -55,7 +55,7 @@ const (
 	forked                            // it has had two children at once, so chains share it
 	spilledIn                         // a peer spilled it to this node, and it has had no hit since
 	engineHeld                        // its user has marked it; see index.isMarked
-	sharedUse                         // two engines have used it, or a peer or a session relies on it, so it is never marked
+	sharedUse                         // a second engine, a peer or a session needs it, so it is never marked
 
 	// The windowTracker maintains these for models with sliding-window attention.
 	interior     // its window pages are superseded

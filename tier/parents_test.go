@@ -362,7 +362,7 @@ func TestEngineHitsRefreshBlocks(t *testing.T) {
 		want   int
 	}{
 		"not reported": {func(*testCache) {}, 0},
-		"touched":      {func(cache *testCache) { _ = cache.Touch(tier.FetchRequest{Namespace: cache.nsID, Hashes: prefix}) }, len(prefix)},
+		"touched":      {func(cache *testCache) { cache.touch(prefix) }, len(prefix)},
 		"offered":      {func(cache *testCache) { cache.putPrefix(prefix) }, len(prefix)},
 	} {
 		t.Run(name, func(t *testing.T) {

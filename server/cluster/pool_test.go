@@ -319,7 +319,8 @@ func TestSpilledBlockMovesAgainOnlyAfterAHit(t *testing.T) {
 			var received []paging.BlockHash
 			second.Tiers.ScanBlocks(func(b tier.BlockState) { received = append(received, b.ID.Hash) })
 			if isHit {
-				if err := second.Tiers.Touch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: received}); err != nil {
+				hit := tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: received}
+				if err := second.Tiers.Touch(hit); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -82,7 +82,8 @@ func TestSaveSkipsForARAMOnlyTenant(t *testing.T) {
 func TestHolderLearnsOfUses(t *testing.T) {
 	t.Parallel()
 	withHeldPrompt(t, withDisks, func(p *heldPrompt) {
-		touch := func() { p.check(p.saver.Tiers.Touch(tier.FetchRequest{Namespace: p.NamespaceID, Hashes: p.req.Hashes})) }
+		hit := tier.FetchRequest{Namespace: p.NamespaceID, Hashes: p.req.Hashes}
+		touch := func() { p.check(p.saver.Tiers.Touch(hit)) }
 		for i, use := range []func(){func() { p.save() }, touch} {
 			time.Sleep(time.Minute)
 			usedAt := time.Now().Unix()
