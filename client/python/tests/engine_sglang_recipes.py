@@ -45,7 +45,7 @@ PAGES = 3  # that each prompt must hit
 MIN_TOKENS = 192  # the same, if pages are small
 
 # These only make the pools small.
-SMALL_POOLS = "--max-total-tokens 16384 --max-running-requests 8 --max-mamba-cache-size 48 --context-length 8192"
+SMALL_POOLS = "--max-total-tokens 16384 --max-running-requests 16 --max-mamba-cache-size 80 --context-length 8192"
 SMALL_POOLS += " --swa-full-tokens-ratio 0.8"
 
 # Chooses the storage backend for an engine that could use the linker.
@@ -70,7 +70,7 @@ def complete(node: Node, recipe: Recipe) -> tuple[str, list[str]]:
         return path, flags + linker_flags()
 
     added = json.loads(flags[flags.index("--hicache-storage-backend-extra-config") + 1])
-    return path, [*flags, "--hicache-ratio", "0.25", *storage_flags(**added)]
+    return path, [*flags, "--hicache-ratio", "0.1", *storage_flags(**added)]
 
 
 def prompt_of(group: int, tokens: int) -> list[int]:

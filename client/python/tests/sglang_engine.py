@@ -42,6 +42,7 @@ from launcher import Node, Nodes
 from model_shapes import dimensions
 from sglang.srt import runtime_context
 from sglang.srt.distributed import bootstrap, parallel_state
+from sglang.srt.distributed.utils import get_pp_indices
 from sglang.srt.layers.logits_processor import LogitsProcessorOutput
 from sglang.srt.managers import scheduler, tp_worker  # noqa: F401  # imported once, instead of by every rank
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
@@ -233,6 +234,11 @@ class _Model(torch.nn.Module):
         super().__init__()
         self.config = model_config.hf_config
         text = model_config.hf_text_config
+        parallel = runtime_context.get_parallel()
+        if parallel.pp_size > 1:
+            self.start_layer, self.end_layer = get_pp_indices(
+                text.num_hidden_layers, parallel.pp_rank, parallel.pp_size
+            )
         if text.model_type.startswith(("gemma", "gpt_oss")):
             self.get_attention_sliding_window_size = lambda: text.sliding_window - 1
 
