@@ -249,6 +249,9 @@ TWO_HEADS = {"num_hidden_layers": 2, "num_key_value_heads": 2}
 SMALL_LLAMA = LLAMA | TWO_HEADS
 SMALL_GEMMA4 = recipes.GEMMA4 | {"num_hidden_layers": 6, "num_key_value_heads": 2, "num_global_key_value_heads": 1}
 MINIMAX_DRAFT = MINIMAX_EAGLE | {"num_key_value_heads": 1}
+ONE_HEAD_LLAMA = LLAMA | {"num_hidden_layers": 1, "num_key_value_heads": 1}
+TWO_HEAD_DRAFT = MINIMAX_EAGLE | {"num_key_value_heads": 2}
+EAGLE3 = f"--speculative-algorithm EAGLE3 {DRAFT_STEPS}"
 CP2 = "--attn-cp-size 2 --enable-prefill-cp --cp-strategy interleave"
 
 VARIANTS = [
@@ -256,7 +259,8 @@ VARIANTS = [
     Recipe("heads-under-dp-attention", "", SMALL_QWEN, f"--tp 8 --attn-dp-size 2 --attention-backend trtllm_mha {MTP}"),
     Recipe("replicated-windows", "", GPT_OSS | TWO_HEADS, "--tp 4"),
     Recipe("windows-with-more-heads", "", SMALL_GEMMA4, "--tp 4"),
-    Recipe("separate-draft", "", SMALL_MINIMAX, f"--tp 2 --speculative-algorithm EAGLE3 {DRAFT_STEPS}", MINIMAX_DRAFT),
+    Recipe("separate-draft", "", SMALL_MINIMAX, f"--tp 2 {EAGLE3}", MINIMAX_DRAFT),
+    Recipe("draft-with-the-same-shapes", "", ONE_HEAD_LLAMA, f"--tp 2 {EAGLE3}", TWO_HEAD_DRAFT),
     Recipe("backend-with-states-and-mtp", "", SMALL_QWEN, f"--attention-backend trtllm_mha {MTP} {OWN_BACKEND}"),
     Recipe("backend-with-whole-context-ranks", "", SMALL_GLM, f"--tp 2 {CP2}"),
 ]

@@ -77,8 +77,14 @@ class DevicePools:
         self.checks: dict[Shard, PageCheck] = {}
         self.parts: list[Part] = []
         fields = nans.fields_by_address(params)
+        digests: set[tuple[int, str]] = set()
         for (number, replicas, stride), entries in sorted(by_kind.items()):
             for blocks, check, digest in _views(entries, fields):
+                # A draft may have the model's shapes but other replicas, and the node refuses parts of equal names.
+                if (number, digest) in digests:
+                    digest += f"x{replicas}"
+                digests.add((number, digest))
+
                 for ranks in _replica_sets(self.ranks, replicas, stride):
                     shard = Shard(number, ranks, blocks.page_bytes, check.layers, digest)
                     self.parts.append(Part(shard.name, shard.page_bytes, 1, last_blocks[number], shard.ranks))
