@@ -39,6 +39,11 @@ test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, suc
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
 		$(PYTESTFLAGS) $(addprefix client/python/tests/,$(tests-$*))
 
+# This runs SGLang's CUDA platform, which cannot share a process with the CPU platform of test-engine-sglang.
+test-engine-sglang-saves: build $(ENGINES)/ready ## Test the linker's repeated saves and its setting exclusive, with real ranks
+	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 $(PYTESTFLAGS) \
+		client/python/tests/engine_sglang_saves.py
+
 test-engine-run: wheel
 test-engine-events: $(ENGINES)/llmd
 test-engine-llmd: test-llmd-picker

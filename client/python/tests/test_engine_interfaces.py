@@ -53,7 +53,11 @@ UNUSED = {
     "SGLang storage": {
         "prefetch",
         "_start_prefetch_load",
+        "_finish_prefetch",
         "_offload_node",
+        "device_hit_len",
+        "hashes",
+        "key",
         "cache",
         "anchor_node_id",
         "component",

@@ -113,10 +113,16 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.swa_memory_pool:SWAKVPool": ("full_kv_pool", "swa_kv_pool"),
     "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:DevicePoolGroup": ("entries", "rank_replicated"),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:TransferReady": ("synchronize_indices",),
-    "sglang.srt.mem_cache.unified_cache.unified_cache_linker:_ExternalCachePrefetch": ("anchor_node_id", "req"),
+    "sglang.srt.mem_cache.unified_cache.unified_cache_linker:_ExternalCachePrefetch": (
+        *("anchor_node_id", "req", "key", "hashes", "device_hit_len", "lookup_future"),
+    ),
+    "sglang.srt.mem_cache.unified_cache.unified_cache_linker:_PendingOffload": (
+        *("lock_node_id", "lock_params", "publish_node_ids", "queued_at"),
+    ),
     "sglang.srt.mem_cache.cache_init_params:CacheInitParams": (
         *("token_to_kv_pool_allocator", "page_size", "is_eagle", "tree_slots"),
         *("tp_cache_group", "attn_tp_cache_group", "attn_cp_size"),
+        *("chunked_prefill_size", "eviction_policy", "enable_session_radix_cache"),
         *("mtp_draft_device_pools", "sidecar_draft_device_pools", "mtp_draft_mamba_pools"),
     ),
     "sglang.srt.mem_cache.hicache_storage:PoolTransfer": ("name", "keys", "device_indices"),
@@ -135,7 +141,26 @@ SGLANG_LINKER: Requirements = {
     ),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper": (
         *("cache", "prefetch", "_start_prefetch_load", "_offload_node", "cache_linker", "commit_completed_offloads"),
+        *("_finish_prefetch", "check_prefetch_events", "prefetches", "pending_offloads", "next_offload_seq"),
     ),
+    "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": (
+        *("linker", "components", "tree_components", "insert", "touch_prefix", "root_node_handle"),
+        *("inc_lock_ref", "dec_lock_ref", "_pool_available"),
+    ),
+    "sglang.srt.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore": (
+        *("collect_path_info", "collect_full_device_indices", "get_parent_node_id", "get_component_device_value"),
+        "build_external_linker_offload_transfers",
+    ),
+    "sglang.srt.mem_cache.unified_cache.unified_tree_core_interface:TreePathNodeInfo": (
+        *("node_id", "path_start", "path_end", "num_children"),
+    ),
+    "sglang.srt.mem_cache.unified_cache.components.swa:SWAComponent": ("sliding_window_size",),
+    "sglang.srt.mem_cache.base_prefix_cache:InsertParams": ("key", "session_id"),
+    "sglang.srt.mem_cache.base_prefix_cache:InsertResult": ("last_device_node",),
+    "sglang.srt.mem_cache.base_prefix_cache:IncLockRefResult": ("to_dec_params",),
+    "sglang.srt.managers.req:Req": ("linker_offload_skip_prefix_len",),
+    "sglang.srt.managers.scheduler:Scheduler": ("running_batch",),
+    "sglang.srt.managers.schedule_batch:ScheduleBatch": ("reqs",),
     "sglang.srt.observability.req_time_stats:SchedulerReqTimeStats": ("scheduler_recv_time",),
 }
 SGLANG_STORAGE: Requirements = {

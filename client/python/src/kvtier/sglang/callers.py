@@ -2,8 +2,8 @@
 
 SGLang passes a linker only the keys of the pages to transfer. But the node evicts by a block's
 position in its chain, a session lists a chain from its first block, and a purge stops the requests
-that began before it. The calling frames have all three. Nothing is modified, and nothing read here
-selects a page: without it, pages are still cached. The frames also lead to the model's weights.
+that began before it. The calling frames have all three. Nothing is modified here, and
+without it, pages are still saved once and loaded. The frames also lead to the model's weights.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ class Chain:
     first: int = 0  # index of the call's first key
     session: str = ""  # the request's session_id
     request: Any = None  # SGLang's Req, if known
+    cache: Any = None  # SGLang's UnifiedRadixCache, if known
+    node: Any = None  # the tree node that an offload saves, or that a lookup or a load continues
 
     @property
     def fields(self) -> Any:
@@ -49,9 +51,24 @@ def offload_chain(keys: list[str], session: str | None) -> Chain:
     """Return the chain of the offload that SGLang is starting. keys are the last ones of a tree node."""
     if caller := _wrapper_locals("_offload_node"):
         prefix = _path_keys(caller, caller["node_id"])[: -len(keys)]
-        inserter = _locals("unified_radix_cache", "_checkpoint_into_tree") or {}
-        return Chain(prefix + keys, len(prefix), session or "", inserter.get("req"))
+        request = _computing_request()
+        return Chain(prefix + keys, len(prefix), session or "", request, caller["self"].cache, caller["node_id"])
     return Chain(keys)
+
+
+def inserted_load() -> Chain | None:
+    """Return the chain of the load that SGLang is inserting into its tree, or None if it has computed the pages."""
+    caller = _locals("unified_cache_linker", "_finish_prefetch")
+    if caller is None:
+        return None
+    state = caller["state"]
+    blocks = (len(state.key) - state.device_hit_len) // caller["self"].cache.page_size
+    return _after_node(caller, state.anchor_node_id, state.hashes[:blocks], state.req)
+
+
+def inserting_chain(cache: Any, session: str | None) -> Chain:
+    """Return a chain without keys, for the request whose computed pages SGLang is inserting into its tree."""
+    return Chain([], 0, session or "", _computing_request(), cache)
 
 
 def is_attaching_at_runtime() -> bool:
@@ -74,7 +91,12 @@ def radix_tree() -> Any:
 
 def _after_node(caller: dict[str, Any], node: Any, keys: list[str], request: Any) -> Chain:
     prefix = _path_keys(caller, node)
-    return Chain(prefix + keys, len(prefix), request.session_id or "", request)
+    return Chain(prefix + keys, len(prefix), request.session_id or "", request, caller["self"].cache, node)
+
+
+def _computing_request() -> Any:
+    caller = _locals("unified_radix_cache", "_checkpoint_into_tree")
+    return caller["req"] if caller else None
 
 
 def _path_keys(caller: dict[str, Any], node: Any) -> list[str]:

@@ -14,11 +14,9 @@ a method whose result the ranks do not compare must return the same on all of th
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-import itertools
 import logging
-import weakref
-from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
@@ -30,45 +28,69 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCache
 from kvtier._integration.compat import SGLANG_LINKER
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
-from kvtier._integration.nans import Findings, describe_coverage, log_fault
+from kvtier._integration.nans import describe_coverage
 from kvtier._integration.pinning import PinSettings
-from kvtier._integration.sessions import SessionParams, SessionTracker, low_value_retention, may_store, wants_mirror
+from kvtier._integration.sessions import SessionParams, SessionTracker, wants_mirror
 from kvtier._integration.settings import CommonSettings, Options
-from kvtier.sglang import callers, keys, metrics, nans, weights
+from kvtier.sglang import callers, keys, weights
 from kvtier.sglang.device_pools import DevicePools
+from kvtier.sglang.exclusive import ExclusiveCache
 from kvtier.sglang.hooks import observe
 from kvtier.sglang.page_size import check_page_size
 from kvtier.sglang.purges import PurgeFence
 from kvtier.sglang.release import Release
+from kvtier.sglang.saves import Saves
 from kvtier.sglang.sharing import compare_ranks
-from kvtier.sglang.transfers import Pages, Transfers, copy_slots, finished
+from kvtier.sglang.transfers import Pages, Transfers
 from kvtier.types import BLOCK_HASH_BYTES, Layout, Retention, unpack_hashes
 
 log = logging.getLogger("kvtier")
 
 _PAGE_FORMAT_VERSION = 1  # bump when the arrangement of a page changes
 _LOAD_SECONDS_PER_TOKEN = 0.25 / 1024  # what SGLang's default policy lets a request wait
+_GATE_SHARE = 0.25  # of a load's timeout that its lookup may wait for room; SGLang's limit covers both
 _WRAPPER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinkerWrapper"
+_CACHE = "mem_cache.unified_radix_cache.UnifiedRadixCache"
 
 
-@dataclasses.dataclass
-class _Offload:
-    """A save that SGLang has queued on every rank. One that could not start has only its number of blocks."""
+# Hooks. They stay installed for the life of the process, whichever linker a cache has.
 
-    blocks: int
-    save: Future[bool] = dataclasses.field(default_factory=lambda: finished(False))
-    chain: callers.Chain = dataclasses.field(default_factory=lambda: callers.Chain([]))
-    hashes: bytes = b""  # of the whole chain
-    findings: Findings = dataclasses.field(default_factory=Findings)  # of this rank
-    follows_fault: bool = False  # this rank has found NaN earlier in the chain
 
-    def set_findings(self, findings: Findings) -> None:
-        self.findings = findings
+def _linker_of(wrapper: Any) -> KvtierLinker | None:
+    """Return the linker of SGLang's UnifiedCacheLinkerWrapper, which may be None, if it is a running one of ours."""
+    linker = wrapper.cache_linker if wrapper is not None else None
+    is_running = isinstance(linker, KvtierLinker) and linker._transfers is not None
+    return linker if is_running else None
 
 
 def _on_offloads_committed(wrapper: Any, successes: list[bool]) -> None:
-    if isinstance(wrapper.cache_linker, KvtierLinker):
-        wrapper.cache_linker._settle_offloads(wrapper.cache, successes)
+    if linker := _linker_of(wrapper):
+        linker._saves.settle(wrapper.cache, successes)
+
+
+def _on_inserted(result: Any, cache: Any, params: Any) -> None:
+    linker = _linker_of(cache.linker)
+    if linker is None or result.last_device_node is None:
+        return
+    try:
+        linker._inserted(cache, params, result.last_device_node)
+    except Exception as e:
+        log_failure("following SGLang's cache", e)
+
+
+def _on_enqueued(_: None, wrapper: Any, req: Any) -> None:
+    linker = _linker_of(wrapper)
+    if linker is None or linker._exclusive is None:
+        return
+    with contextlib.suppress(KeyError):  # SGLang has not matched the request again, and its old match is evicted
+        linker._exclusive.used(wrapper.cache, req.last_node)
+
+
+def _on_poll(wrapper: Any) -> None:
+    """SGLang has ended this step's offloads, and is about to poll the lookups and loads."""
+    linker = _linker_of(wrapper)
+    if linker is not None and linker._exclusive is not None:
+        linker._exclusive.step(wrapper.cache)
 
 
 class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
@@ -103,14 +125,12 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         engine_url = options.engine_url()
         session_ttl = options.number("session_ttl", 3600)
         self._mirror_sessions = options.choice("mirror_sessions", (False, True))
-        self._checks_nan = options.choice("check_nan", (True, False))
+        checks_nan = options.choice("check_nan", (True, False))
+        is_exclusive = options.choice("exclusive", (False, True))
         options.reject_unknown()
 
         self.forward_stream = forward_stream
         self.pools: dict[Any, Any] = {}  # SGLang transfers only the pools named here
-        self._offloads: deque[_Offload] = deque()
-        self._popped: list[_Offload] = []  # until the ranks have compared their results
-        self._faulty_requests: weakref.WeakSet[Any] = weakref.WeakSet()
         self._transfers: Transfers | None = None  # None if the engine runs without the cache
         if not release.is_usable(type(self), SGLANG_LINKER):
             return
@@ -118,10 +138,13 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         weights.watch()
         pools = DevicePools(server_args, params, components)
         observe(f"{_WRAPPER}.commit_completed_offloads", _on_offloads_committed)
-        if not self._checks_nan:
+        observe(f"{_CACHE}.insert", _on_inserted, after=True)
+        if is_exclusive:
+            observe(f"{_WRAPPER}.prefetch", _on_enqueued, after=True)
+            observe(f"{_WRAPPER}.check_prefetch_events", _on_poll)
+        if not checks_nan:
             pools.checks.clear()
         log.info("kvtier: the check for NaN covers %s", describe_coverage(pools.checks.values()))
-        self._rank = pools.rank
         engine = keys.identify(revision, params=params)
         layout = _layout(pools, params, engine)
         instance = engine.instance(engine_url, layout.block_tokens) if engine_url and pools.rank == 0 else None
@@ -138,7 +161,18 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None
         self._session_retention = Retention(0, session_ttl, refresh_on_hit=True) if session_ttl else None
         self._purges = PurgeFence(self._client)
-        self._offload_ids = itertools.count()
+        self._saves = Saves(
+            self._transfers,
+            self._purges,
+            rank=pools.rank,
+            checks_nan=checks_nan,
+            offers_prefix=not is_exclusive,
+            record_ready=self.record_transfer_ready,
+            on_saved=lambda chain, hashes: self._record(self._session_of(chain), hashes),
+        )
+        self._exclusive: ExclusiveCache | None = None
+        if is_exclusive:
+            self._exclusive = ExclusiveCache(self._saves, self._transfers, weights.scheduler(), pools.rank, params)
         self._fetch_timeout = settings.fetch_timeout
         self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
 
@@ -148,16 +182,29 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def submit_lookup(self, rid: str, transfers: list[Any], peer_hint: str | None = None) -> Future[list[int]] | None:
         """Start looking for the restorable prefix lengths. None is a miss."""
+        if self._transfers is None:
+            return None
         try:
-            return self._transfers.lookup(*self._begin_lookup(transfers)) if self._transfers else None
+            hashes, first = self._begin_lookup(transfers)
+            found = self._transfers.lookup(hashes, first)
+            if self._exclusive is None:
+                return found
+
+            self._transfers.protect(hashes, first, found)
+            return self._exclusive.gate(found, _GATE_SHARE * self._load_timeout(len(_keys_of(transfers))))
         except Exception as e:
             log_failure("lookup", e)
             return None
 
     def lookup(self, rid: str, transfers: list[Any]) -> list[int]:
         """Wait for the restorable prefix lengths. SGLang calls this only if prefetch_async_lookup is turned off."""
-        future = self.submit_lookup(rid, transfers)
-        return future.result() if future is not None else []
+        if self._transfers is None:
+            return []
+        try:
+            return self._transfers.lookup(*self._begin_lookup(transfers)).result()
+        except Exception as e:
+            log_failure("lookup", e)
+            return []
 
     def _begin_lookup(self, transfers: list[Any]) -> tuple[bytes, int]:
         """Open the request's session. Returns its hashes, and how many of them SGLang has."""
@@ -188,8 +235,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         try:
             chain = callers.load_chain(_keys_of(transfers))
             hashes = keys.hash_keys(chain.keys)
-            timeout = self._fetch_timeout + self._seconds_per_page * (len(chain.keys) - chain.first)
-            load = self._transfers.load(self._pages(chain, hashes, transfers), timeout)
+            pages = Pages.of(chain, hashes, transfers, self.record_transfer_ready)
+            load = self._transfers.load(pages, self._load_timeout(len(chain.keys) - chain.first))
         except Exception as e:
             log_failure("load", e)
             return None
@@ -201,11 +248,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         load.add_done_callback(record)
         return load
 
-    def _pages(self, chain: callers.Chain, hashes: bytes, transfers: list[Any]) -> Pages:
-        slots = copy_slots(transfers, chain.keys[chain.first :])
-        start = chain.first * BLOCK_HASH_BYTES
-        parent = hashes[:start][-BLOCK_HASH_BYTES:]
-        return Pages(chain.first, hashes[start:], slots, self.record_transfer_ready(), parent)
+    def _load_timeout(self, pages: int) -> float:
+        return float(self._fetch_timeout + self._seconds_per_page * pages)
 
     # Layer-wise loads, which SGLang never queues in prefetch mode.
 
@@ -227,69 +271,36 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         """Queue a tree node's pages. A failure is reported on completion, so that the ranks' queues stay equal."""
         if self._transfers is None:
             return False
-        job_id = next(self._offload_ids)
-        offload = _Offload(max((len(transfer.keys) for transfer in transfers), default=0))
         try:
-            chain = callers.offload_chain(_keys_of(transfers), session_id)
-            if not may_store(chain.fields):
-                return False
-            if chain.request not in self._faulty_requests:
-                offload.chain, offload.hashes = chain, keys.hash_keys(chain.keys)
-                pages, retention = self._pages(chain, offload.hashes, transfers), low_value_retention(chain.fields)
-                began_after = self._purges.began_after(chain.request)
-                offload.save = self._transfers.save(
-                    job_id, pages, began_after, retention, offload.set_findings, local=bool(chain.session)
-                )
-        except Exception as e:
+            return self._saves.offload(callers.offload_chain(_keys_of(transfers), session_id), transfers)
+        except Exception as e:  # in reading the tree, so on all ranks, and before this offload was queued
             log_failure("save", e)
-        self._offloads.append(offload)
-        return True
+            return False
 
     def num_completed_offloads(self) -> int:
-        return sum(1 for _ in itertools.takewhile(lambda offload: offload.save.done(), self._offloads))
+        return self._saves.count_completed() if self._transfers is not None else 0
 
     def pop_completed_offload(self) -> bool:
         """Return the oldest offload's result. SGLang asks once all ranks have completed it."""
-        offload = self._offloads.popleft()
-        self._popped.append(offload)
-        if offload.follows_fault:
-            offload.findings |= Findings(faulty=1)
-        if offload.findings.faulty:
-            prefix = offload.hashes[: (offload.chain.first + offload.findings.first_fault + 1) * BLOCK_HASH_BYTES]
-            for later in self._offloads:
-                later.follows_fault |= later.hashes.startswith(prefix)
-            return False
+        return self._saves.pop()
 
-        if offload.save.result():
-            self._record(self._session_of(offload.chain), offload.hashes)
-        return offload.save.result()
+    def _inserted(self, cache: Any, params: Any, node: int) -> None:
+        """Follow an insertion into the radix tree, with SGLang's InsertParams, that has ended at a tree node."""
+        load = callers.inserted_load()
+        chain = load or callers.inserting_chain(cache, params.session_id)
+        if load is not None:
+            self._saves.loaded(load)
+        else:
+            self._saves.offer(chain, node)
 
-    def _settle_offloads(self, cache: Any, successes: list[bool]) -> None:
-        """Discard what the popped offloads have stored after a NaN on any rank.
+        if self._exclusive is None:
+            return
+        if load is not None:
+            self._exclusive.split_load(cache, params.key, load.first * cache.page_size)
 
-        successes is equal on all ranks, and a NaN fails its offload. So only failures cost a collective.
-        """
-        popped, self._popped = self._popped, []
-        for offload, succeeded in zip(popped, successes, strict=False):
-            if self._checks_nan and not succeeded:
-                findings = nans.combine(cache, offload.findings, offload.blocks)
-                if findings.faulty:
-                    self._on_fault(offload, findings)
-
-    def _on_fault(self, offload: _Offload, findings: Findings) -> None:
-        """End the saves of the offload's request, and drop its new blocks from the faulty one on."""
-        job_id, chain, row = next(self._offload_ids), offload.chain, findings.first_fault
-        try:
-            if self._rank == 0:
-                log_fault(getattr(chain.request, "rid", "(unknown)"), chain.first + row)
-                metrics.count_nan_blocks(findings.count_from(row))
-            if chain.request is not None:
-                self._faulty_requests.add(chain.request)
-            discards = findings.discards_from(row, unpack_hashes(offload.hashes)[chain.first :])
-            if discards and self._transfers is not None:
-                self._transfers.discard(job_id, discards, self.record_transfer_ready())
-        except Exception as e:
-            log_failure("discarding the blocks after a NaN", e)
+        # Without a request there is no purge fence, and a later save would be unsafe.
+        permit = self._saves.permit_of(chain) if chain.request is not None else None
+        self._exclusive.inserted(cache, node, permit)
 
     def _session_of(self, chain: callers.Chain) -> SessionParams:
         mirror = wants_mirror(chain.fields, default=self._mirror_sessions)
@@ -317,13 +328,19 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if self._transfers is None:
             return
         self._transfers.wait()
-        self._offloads.clear()
+        self._forget_tree()
         weights.record_flush()
+
+    def _forget_tree(self) -> None:
+        self._saves.reset()
+        if self._exclusive is not None:
+            self._exclusive.reset()
 
     def close(self) -> None:
         transfers, self._transfers = self._transfers, None
         if transfers is not None:
             transfers.close()
+            self._forget_tree()
             if self._sessions is not None:
                 self._sessions.close()
             self._client.close()

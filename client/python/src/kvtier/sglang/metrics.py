@@ -10,7 +10,7 @@ from kvtier._integration.nans import NAN_BLOCKS_HELP
 
 
 @functools.cache
-def _series() -> tuple[Any, Any, Any]:
+def _series() -> tuple[Any, Any, Any, Any]:
     import prometheus_client  # only after SGLang has chosen the directory that its processes share
 
     return (
@@ -22,6 +22,10 @@ def _series() -> tuple[Any, Any, Any]:
             "sglang:kvtier_cpu_copying_workers", METRIC_HELP, ["cause", "setting"], multiprocess_mode="livesum"
         ),
         prometheus_client.Counter("sglang:kvtier_nan_blocks", NAN_BLOCKS_HELP),
+        prometheus_client.Counter(
+            "sglang:kvtier_unsaved_blocks",
+            "Blocks that SGLang evicted before an exclusive linker had saved them again.",
+        ),
     )
 
 
@@ -40,3 +44,7 @@ def count_cause(cause: Cause, change: int) -> None:
 
 def count_nan_blocks(count: int) -> None:
     _series()[2].inc(count)
+
+
+def count_unsaved_blocks(count: int) -> None:
+    _series()[3].inc(count)

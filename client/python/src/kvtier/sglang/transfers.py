@@ -24,6 +24,7 @@ from kvtier._integration.saver import Saver
 from kvtier._util.threads import start_pool
 from kvtier.errors import InvalidError
 from kvtier.sglang import metrics
+from kvtier.sglang.callers import Chain
 from kvtier.sglang.device_pools import GROUPS, DevicePools
 from kvtier.types import BLOCK_HASH_BYTES, Prefix, Retention, Tier, unpack_hashes
 
@@ -43,6 +44,20 @@ class Pages:
     slots: dict[int, tuple[int, torch.Tensor]]  # by group: how many of the last blocks it has, and their slots
     ready: Any  # SGLang's TransferReady; the slots are valid after its first event
     parent: bytes = b""  # hash of the block before the first
+
+    @classmethod
+    def of(cls, chain: Chain, hashes: bytes, transfers: Sequence[Any], ready: Callable[[], Any]) -> Pages:
+        """Describe SGLang's PoolTransfers, which end with the chain. hashes are those of the whole chain.
+
+        ready returns a TransferReady. It is called once the copy of the slot indices has been started.
+
+        Raises:
+            InvalidError: A pool's keys are not the chain's last ones.
+        """
+        slots = _copy_slots(transfers, chain.keys[chain.first :])
+        start = chain.first * BLOCK_HASH_BYTES
+        parent = hashes[:start][-BLOCK_HASH_BYTES:]
+        return cls(chain.first, hashes[start:], slots, ready(), parent)
 
 
 class Transfers:
@@ -111,6 +126,20 @@ class Transfers:
             shorter = chain[: (first + prefix.usable_blocks - 1) * BLOCK_HASH_BYTES]
             prefix = lookup(shorter, first_block=first, counted=False)
         return lengths
+
+    def touch(self, chain: bytes, first: int, exclusive: bool = False) -> None:
+        """Report the blocks from `first` on as `Client.touch` does."""
+        if self._link.registered is not None:
+            self._link.client.touch(self._link.registered, chain, first_block=first, exclusive=exclusive)
+
+    def protect(self, chain: bytes, first: int, found: Future[list[int]]) -> None:
+        """Count a lookup's hit as used before any later save starts, so that such a save does not evict it."""
+
+        def run() -> None:
+            if lengths := found.result():  # `find` bounds its calls
+                self.touch(chain[: (first + lengths[-1]) * BLOCK_HASH_BYTES], first)
+
+        self._starter.submit(run)
 
     def load(self, pages: Pages, timeout: float) -> Future[bool]:
         """Start a load. The result is whether every page arrived, and no slot is written after it."""
@@ -202,7 +231,7 @@ class Transfers:
             self._pinner.close()
 
 
-def copy_slots(transfers: Sequence[Any], keys: list[str]) -> dict[int, tuple[int, torch.Tensor]]:
+def _copy_slots(transfers: Sequence[Any], keys: list[str]) -> dict[int, tuple[int, torch.Tensor]]:
     """Start copying the slot indices of SGLang's PoolTransfers to the host, for `Pages.slots`.
 
     Raises:

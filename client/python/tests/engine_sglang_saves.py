@@ -1,0 +1,502 @@
+"""Tests the linker's repeated saves and its setting `exclusive`, through SGLang's real scheduler.
+
+Every engine here checks the pages, the window and the state of each prefix that it computes on.
+"""
+
+from __future__ import annotations
+
+import sglang_engine  # isort: split
+
+import functools
+import random
+import zlib
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import prometheus_client
+import pytest
+import torch
+from conftest import eventually
+from launcher import BINARY, Node
+from sglang.srt import runtime_context
+from sglang.srt.mem_cache.base_prefix_cache import EvictParams
+from sglang_engine import PAGE_BYTES, PAGE_TOKENS, in_parent, metrics, on_ranks
+
+MODELS = list(sglang_engine.MODELS)
+DEVICE_PAGES = 256
+NOT_STORED = {"kvtier": {"store": False}}
+NAN = -1  # as bfloat16
+
+each_model = pytest.mark.parametrize("model", MODELS)
+each_mode = pytest.mark.parametrize("exclusive", [False, True], ids=["inclusive", "exclusive"])
+
+
+def text(seed: int, pages: int) -> list[int]:
+    return random.Random(seed).choices(range(10, 20_000), k=pages * PAGE_TOKENS)
+
+
+class Server:
+    """One rank of an engine, whose model stamps each page and state with the rank and the tokens up to its end.
+
+    Attributes:
+        nan_at: What the model ends with NaN: ("page" or "state", the number of pages up to its end).
+        offset: Is added to the stamps, which makes them finite but wrong.
+        saves: The keys of each save that the linker has queued.
+    """
+
+    def __init__(self, node: Node, model: str, exclusive: bool, flags: str = "", **settings: Any) -> None:
+        flags = f"--chunked-prefill-size 1024 --swa-full-tokens-ratio 0.5 {flags}"
+        extra = {"exclusive": exclusive} | settings
+        self.engine = sglang_engine.start(BINARY, node, model, DEVICE_PAGES, more=flags, extra=extra)
+        self.engine.forward = self._forward
+        self.linker = self.engine.cache.linker.cache_linker
+        self.nan_at: tuple[str, int] | None = None
+        self.offset = 0
+        self.saves: list[list[str]] = []
+        self._hits: dict[str, int] = {}  # cached pages by request, in the order of their first forward passes
+
+        pool = self.engine.allocator.get_kvcache()
+        self._pages = _words(getattr(pool, "full_kv_pool", pool).k_buffer[0])
+        self._windows = _words(pool.swa_kv_pool.k_buffer[0]) if model == "window" else None
+        self._states = (
+            _words(self.engine.allocator.state.pool.mamba_cache.temporal[0]) if model == "recurrent" else None
+        )
+
+        append = self.linker._saves._append
+
+        def record(save: Any, *args: Any) -> None:
+            self.saves.append(save.chain.keys[save.chain.first :])
+            append(save, *args)
+
+        self.linker._saves._append = record
+
+    def _stamps(self, tokens: Sequence[int]) -> torch.Tensor:
+        """Return the stamp of each whole page."""
+        stamps, digest = [], self.engine.rank
+        for end in range(PAGE_TOKENS, len(tokens) + 1, PAGE_TOKENS):
+            digest = zlib.crc32(array("q", tokens[end - PAGE_TOKENS : end]), digest)
+            stamps.append(digest % 16_000)
+        return torch.tensor(stamps, dtype=torch.int16)
+
+    def _forward(self, batch: Any) -> None:
+        for row, request in enumerate(batch.reqs):
+            tokens = [*request.origin_input_ids, *request.output_ids][: int(batch.seq_lens_cpu[row])]
+            stamps = self._stamps(tokens)
+            slots = self.engine.scheduler.req_to_token_pool.req_to_token[batch.req_pool_indices[row]]
+            slots = slots[PAGE_TOKENS - 1 : len(tokens) : PAGE_TOKENS].long()  # each page's last token
+            is_prefill = batch.forward_mode.is_extend()
+            cached = (batch.prefix_lens[row] if is_prefill else len(tokens) - 1) // PAGE_TOKENS
+            if request.rid not in self._hits:
+                self._hits[request.rid] = cached
+                if cached and self.nan_at is None and not self.offset:
+                    self._check(request, slots[:cached], stamps[:cached])
+
+            self._pages[slots[cached:]] = stamps[cached:, None] + self.offset
+            if self._windows is not None:
+                self._windows[self._in_window(slots[cached:]), 0] = stamps[cached:] + self.offset
+            kind, pages = self.nan_at or ("", 0)
+            if kind == "page" and cached < pages <= len(stamps):
+                self._pages[slots[pages - 1]] = NAN
+
+            if self._states is not None and is_prefill and batch.mamba_track_mask[row]:
+                tracked = int(batch.mamba_track_seqlens[row]) // PAGE_TOKENS
+                state = batch.mamba_track_indices[row]
+                self._states[state] = NAN if self.nan_at == ("state", tracked) else stamps[tracked - 1] + self.offset
+
+    def _in_window(self, slots: torch.Tensor) -> torch.Tensor:
+        return self.engine.allocator.translate_loc_from_full_to_swa(slots).long()
+
+    def _check(self, request: Any, slots: torch.Tensor, stamps: torch.Tensor) -> None:
+        assert torch.equal(self._pages[slots, 0], stamps), "wrong page"
+        if self._windows is not None:
+            assert self._windows[self._in_window(slots[-1:]), 0] == stamps[-1], "wrong window"
+        if self._states is not None:
+            cache = self.engine.cache
+            (mamba,) = (component for component in cache.components if component.is_mamba)
+            state = cache.tree_core.get_component_device_value(request.last_node, mamba)
+            assert self._states[state, 0] == stamps[-1], "wrong state"
+
+    def hit(self, tokens: list[int], **fields: Any) -> int:
+        """Run a request, and return how many of its pages the engine has not computed."""
+        self.engine.prefill([*tokens, 5, 5], **fields)
+        return next(reversed(self._hits.values()))
+
+    def stored(self, tokens: list[int]) -> int:
+        """Empty the engine's own cache, and return how many pages of a prompt it then gets from the node."""
+        self.engine.flush()
+        return self.hit(tokens, custom_params=NOT_STORED)
+
+    def displace(self, **fields: Any) -> None:
+        """Make SGLang evict everything, with requests that store nothing."""
+        for _ in range(DEVICE_PAGES // 30 + 2):
+            self.hit(text(1000 + len(self._hits), 30), custom_params=NOT_STORED, **fields)
+
+    def restart_node(self) -> None:
+        """Restart the node, which has no disk, and wait until the linker has noticed."""
+        client = self.linker._client
+        self.engine.step()
+        attachment = client.attachment
+        in_parent("restart")
+        eventually("a new attachment", lambda: client.attached and client.attachment != attachment)
+
+    def purge(self) -> None:
+        client = self.linker._client
+        self.engine.step()
+        before = client.latest_purge()
+        in_parent("purge")
+        eventually("the purge's notice", lambda: client.latest_purge() != before)
+
+
+def _words(buffer: torch.Tensor) -> torch.Tensor:
+    return buffer.view(torch.int16).flatten(1)
+
+
+Run = Callable[..., Any]
+
+
+@pytest.fixture
+def node(request: Any) -> Iterator[Node]:
+    with sglang_engine.node(BINARY, ram=getattr(request, "param", "256MiB")) as started:
+        yield started
+
+
+@pytest.fixture
+def run(node: Node) -> Run:
+    """Run a function of a Server on each rank of a new engine. Returns the result, on which the ranks must agree."""
+
+    def restart() -> None:
+        node.kill()
+        node.start()
+
+    actions = {"restart": restart, "purge": node.purge, "freeze": node.freeze, "thaw": node.thaw}
+
+    def run(scenario: Callable[[Server], Any], *args: Any, ranks: int = 1, **settings: Any) -> Any:
+        def on_rank() -> Any:
+            server = Server(node, *args, **settings)
+            return scenario(server), server.saves
+
+        first, *others = on_ranks(ranks, on_rank, actions=actions)
+        assert all(other == first for other in others), "the ranks have other results, or have queued other saves"
+        return first[0]
+
+    return run
+
+
+def counter(name: str) -> float:
+    return prometheus_client.REGISTRY.get_sample_value(f"sglang:kvtier_{name}_total") or 0
+
+
+SYSTEM = text(1, 25)
+
+
+# What the engine has, the node can get.
+
+
+@each_mode
+@pytest.mark.parametrize("model", ["window", "recurrent"])
+def test_shared_prompt_is_stored_with_its_window_or_state(run: Run, model: str, exclusive: bool) -> None:
+    def scenario(server: Server) -> int:
+        for seed in range(100, 103):
+            server.hit(SYSTEM + text(seed, 5))
+        return server.stored(SYSTEM + text(110, 5))
+
+    assert run(scenario, model, exclusive) == 25
+
+
+@each_mode
+@each_model
+def test_new_pages_do_not_lie_behind_a_gap_after_a_restart(run: Run, model: str, exclusive: bool) -> None:
+    def scenario(server: Server) -> list[int]:
+        for seed in range(100, 103):
+            server.hit(SYSTEM + text(seed, 5))
+        server.restart_node()
+        assert server.hit(SYSTEM + text(110, 20)) == 25
+        if exclusive:  # the node gets the prefix only when the engine is about to lose it
+            server.displace()
+        return [server.stored(SYSTEM + text(110, 20)), server.stored(SYSTEM + text(111, 20))]
+
+    assert run(scenario, model, exclusive) == [45, 25]
+
+
+def test_prefix_is_offered_once_per_request_and_not_copied(run: Run, node: Node) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.hit(SYSTEM)
+        server.saves.clear()
+        server.hit(SYSTEM + text(2, 40))
+        return [len(save) for save in server.saves]
+
+    assert run(scenario, "dense", False) == [25, 16, 16, 8]
+    assert sum(metrics(node, "kvtier_cache_written_bytes_total").values()) == 65 * PAGE_BYTES
+
+
+# The two caches add up.
+
+
+def fill_and_return(server: Server, conversations: int, together: int = 1) -> float:
+    """Let conversations of 30 pages take turns, and return the share of their pages that hit in the last round."""
+    prompts = [[*text(seed, 30), 5, 5] for seed in range(conversations)]
+    for _ in range(2):
+        computed = 0
+        for first in range(0, conversations, together):
+            computed += server.engine.prefill(*prompts[first : first + together]) // PAGE_TOKENS
+    return 1 - computed / (30 * conversations)
+
+
+@pytest.mark.parametrize("node", ["16MiB"], indirect=True)
+@pytest.mark.parametrize(("exclusive", "together"), [(False, 1), (True, 1), (True, 2)])
+def test_caches_add_up(run: Run, exclusive: bool, together: int) -> None:
+    """The node has room for 378 pages and the engine for 256. The conversations have 480."""
+    scenario = functools.partial(fill_and_return, conversations=16, together=together)
+    share = run(scenario, "dense", exclusive, staging_bytes=1 << 20)
+    assert share == 1 if exclusive else share < 0.8
+
+
+@each_model
+def test_pages_are_saved_again_before_the_engine_evicts_them(run: Run, model: str) -> None:
+    def scenario(server: Server) -> tuple[list[int], float]:
+        prompts = [SYSTEM + text(seed, 20) for seed in range(4)]
+        for prompt in prompts:
+            server.hit(prompt)
+        server.restart_node()  # like an eviction of all that the engine holds
+        server.displace()
+        return [server.stored(prompt) for prompt in prompts], counter("unsaved_blocks")
+
+    assert run(scenario, model, True, ranks=2) == ([45] * 4, 0)
+
+
+def test_load_waits_until_what_it_displaces_is_saved(run: Run) -> None:
+    def scenario(server: Server) -> list[int]:
+        held, long = [text(seed, 30) for seed in range(7)], text(9, 200)
+        server.hit(long)
+        server.engine.flush()
+        server.saves.clear()
+        for prompt in held:
+            server.hit(prompt)
+        evicted = [bytes.fromhex(key) for save in server.saves for key in save]  # as by a full node
+        server.linker._client.drop(server.linker._transfers._link.namespace(), evicted)
+        assert server.hit(long) == 200
+        return [server.stored(prompt) for prompt in held[:4]]
+
+    assert run(scenario, "dense", True) == [30] * 4
+
+
+def test_long_reply_does_not_hide_what_is_evicted_instead(run: Run) -> None:
+    """A running request's prompt is the coldest, but SGLang cannot evict it."""
+
+    def scenario(server: Server) -> int:
+        running = server.engine.submit(text(1, 100))
+        running.sampling_params.max_new_tokens = 1000
+        server.hit(text(2, 30))
+        server.restart_node()
+        server.displace()
+        assert not running.finished()
+        return server.hit(text(2, 30))
+
+    assert run(scenario, "dense", True) == 30
+
+
+def test_eviction_without_a_save_is_counted(run: Run) -> None:
+    def scenario(server: Server) -> float:
+        server.hit(text(1, 30))
+        server.engine.cache.evict(EvictParams(num_tokens=30 * PAGE_TOKENS))
+        server.displace()
+        return counter("unsaved_blocks")
+
+    assert run(scenario, "dense", True) == 30
+
+
+@pytest.mark.parametrize("node", ["16MiB"], indirect=True)
+def test_flush_ends_the_marks(run: Run) -> None:
+    """The oldest conversations must go, and not those that the engine held before the flush."""
+
+    def scenario(server: Server) -> int:
+        for seed in range(12):
+            server.hit(text(seed, 30))
+        server.engine.flush()
+        server.hit(text(20, 100))
+        return min(server.stored(text(seed, 30)) for seed in range(7, 12))
+
+    assert run(scenario, "dense", True, staging_bytes=1 << 20) == 30
+
+
+# Saving again is as safe as the first save.
+
+
+@each_mode
+@pytest.mark.parametrize(
+    ("later_request", "pages"),
+    [(None, 0), (NOT_STORED, 0), ({}, 25)],
+    ids=["unused", "used without storing", "used"],
+)
+def test_only_a_request_after_a_purge_stores_again(run: Run, exclusive: bool, later_request: Any, pages: int) -> None:
+    def scenario(server: Server) -> int:
+        server.hit(SYSTEM + text(2, 10))
+        server.purge()
+        if later_request is not None:
+            assert server.hit(SYSTEM + text(3, 10), custom_params=later_request) == 25
+        server.displace()
+        return server.stored(SYSTEM + text(2, 10))
+
+    assert run(scenario, "dense", exclusive, ranks=2) == pages
+
+
+@each_mode
+def test_request_that_began_before_a_purge_stores_nothing(run: Run, exclusive: bool) -> None:
+    def scenario(server: Server) -> int:
+        server.hit(SYSTEM)
+        request = server.engine.submit(SYSTEM + text(2, 60))
+        server.purge()
+        assert not request.finished()
+        server.displace()
+        return server.stored(SYSTEM + text(2, 60))
+
+    assert run(scenario, "dense", exclusive) == 0
+
+
+@each_mode
+@each_model
+def test_request_that_forbids_storing_neither_adds_nor_loses_pages(run: Run, model: str, exclusive: bool) -> None:
+    def scenario(server: Server) -> list[int]:
+        shared, private = text(2, 30), text(2, 30)[: 20 * PAGE_TOKENS] + text(3, 20)
+        server.hit(shared)
+        server.hit(private, custom_params=NOT_STORED)  # splits a tree node
+        if exclusive:
+            server.restart_node()
+        server.displace()
+        return [server.stored(shared), server.stored(private)]
+
+    shared, private = run(scenario, model, exclusive)
+    assert shared == 30
+    assert private <= 20
+
+
+@each_mode
+def test_pages_of_older_weights_are_not_saved_again(run: Run, node: Node, exclusive: bool) -> None:
+    def scenario(server: Server) -> None:
+        server.hit(SYSTEM)
+        server.restart_node()
+        runtime_context.get_context().override("test", weight_version="2")
+        server.hit(SYSTEM + text(2, 10))
+        server.displace()
+        server.engine.flush()
+
+    run(scenario, "dense", exclusive)
+    assert not metrics(node, "kvtier_cache_written_bytes_total")
+
+
+@each_mode
+@pytest.mark.parametrize("is_found", ["by the first save", "by the second save"])
+def test_nothing_is_saved_again_from_a_nan_on(run: Run, exclusive: bool, is_found: str) -> None:
+    """Rank 1 computes a NaN in page 10, and both ranks compute finite but wrong pages after page 16."""
+    prompt = text(2, 40)
+
+    def compute_fault(server: Server) -> None:
+        if is_found == "by the second save":  # the first one copies nothing, because the node has the pages
+            server.hit(prompt[: 16 * PAGE_TOKENS])
+            server.engine.flush()
+            server.linker.submit_lookup = sglang_engine.nothing
+        server.nan_at = ("page", 10 if server.engine.rank == 1 else 0)
+        server.hit(prompt[: 16 * PAGE_TOKENS])
+        server.restart_node()
+        is_seen_in_time = is_found == "by the first save" or not exclusive  # which offers no prefix
+        if is_seen_in_time:
+            server.offset = 1
+            server.hit(prompt)
+        server.displace()
+
+    run(compute_fault, "dense", exclusive, ranks=2)
+
+    def fill_the_gap(server: Server) -> list[int]:
+        before = server.hit(prompt[: 16 * PAGE_TOKENS])
+        return [before, server.stored(prompt)]
+
+    assert run(fill_the_gap, "dense", exclusive, ranks=2) == [9, 16]
+
+
+@each_mode
+def test_nan_in_a_shared_prompts_state_discards_it_on_all_ranks(run: Run, exclusive: bool) -> None:
+    def compute_fault(server: Server) -> bool:
+        server.hit(SYSTEM + text(100, 5))
+        server.nan_at, server.offset = (("state", 25), 0) if server.engine.rank == 1 else (None, 1)
+        server.hit(SYSTEM + text(101, 5))
+        server.displace()
+        return bool(server.linker._saves._faulty_keys)
+
+    assert run(compute_fault, "recurrent", exclusive, ranks=2), "all ranks know of the fault"
+
+    def complete_the_state(server: Server) -> int:
+        for seed in range(102, 105):
+            server.hit(SYSTEM + text(seed, 5))
+        return server.stored(SYSTEM + text(110, 5))
+
+    assert run(complete_the_state, "recurrent", exclusive, ranks=2) == 25
+
+
+@each_mode
+def test_recomputed_pages_are_saved_after_a_nan(run: Run, exclusive: bool) -> None:
+    def scenario(server: Server) -> int:
+        server.nan_at = ("page", 10)
+        server.hit(text(2, 40))
+        server.displace()
+        server.nan_at = None
+        server.hit(text(2, 40))
+        return server.stored(text(2, 40))
+
+    assert run(scenario, "dense", exclusive) == 40
+
+
+@each_mode
+def test_repeated_save_keeps_the_engine_from_releasing_its_memory(run: Run, exclusive: bool) -> None:
+    """SGLang flushes, updates its weights and releases its memory only when it is idle."""
+
+    def scenario(server: Server) -> None:
+        scheduler = server.engine.scheduler
+        server.hit(SYSTEM)
+        server.engine.step()
+        in_parent("freeze")
+        before = len(server.saves)
+        if exclusive:
+            server.hit(text(3, 205), custom_params=NOT_STORED, settle=False)  # leaves less than two chunks free
+        else:
+            server.hit(SYSTEM, settle=False)
+        assert len(server.saves) > before
+        assert not scheduler.is_fully_idle()
+
+        in_parent("thaw")
+        server.engine.step()
+        assert scheduler.is_fully_idle()
+        assert server.engine.cache.protected_size() == 0
+
+    run(scenario, "dense", exclusive)
+
+
+@each_mode
+@each_model
+@pytest.mark.parametrize("fault", ["hang", "restart"])
+def test_two_ranks_serve_while_the_node_fails(run: Run, model: str, exclusive: bool, fault: str) -> None:
+    """The linker has its default timeouts, and the ranks notice the fault at different times."""
+
+    def scenario(server: Server) -> None:
+        rng = random.Random(1)
+        conversations = [SYSTEM + text(seed, 10) for seed in range(12)]
+
+        def serve(turns: int, settle: bool) -> None:
+            for turn in range(turns):
+                chosen = rng.sample(range(len(conversations)), 2)
+                for number in chosen:
+                    conversations[number] = conversations[number] + text(rng.randrange(1 << 30), 2)
+                params = NOT_STORED if turn % 5 == 4 else None
+                server.engine.prefill(*([*conversations[n], 5] for n in chosen), settle=settle, custom_params=params)
+
+        serve(10, settle=True)
+        in_parent("freeze" if fault == "hang" else "restart")
+        serve(10, settle=False)
+        if fault == "hang":
+            in_parent("thaw")
+        serve(10, settle=False)
+
+        server.engine.flush()
+        assert server.engine.cache.protected_size() == 0
+
+    run(scenario, model, exclusive, ranks=2, stall_timeout=0.25, fetch_timeout=2)
