@@ -73,6 +73,7 @@ nav:
       - reference/object-store.md
       - reference/models.md
       - reference/vllm.md
+      - reference/sglang.md
       - reference/cluster.md
       - reference/operations.md
       - reference/prompt-caching.md
