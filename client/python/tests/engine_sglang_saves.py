@@ -20,6 +20,7 @@ import torch
 from conftest import eventually
 from launcher import BINARY, Node
 from sglang.srt import runtime_context
+from sglang.srt.managers.io_struct import OpenSessionReqInput, SessionParams
 from sglang.srt.mem_cache.base_prefix_cache import EvictParams
 from sglang_engine import PAGE_BYTES, PAGE_TOKENS, in_parent, metrics, on_ranks
 
@@ -281,19 +282,80 @@ def test_load_waits_until_what_it_displaces_is_saved(run: Run) -> None:
     assert run(scenario, "dense", True) == [30] * 4
 
 
-def test_long_reply_does_not_hide_what_is_evicted_instead(run: Run) -> None:
-    """A running request's prompt is the coldest, but SGLang cannot evict it."""
+@pytest.mark.parametrize("holder", ["long reply", "streaming session"])
+def test_locked_prompt_does_not_hide_what_is_evicted_instead(run: Run, holder: str) -> None:
+    """The first prompt is the coldest, but SGLang cannot evict it."""
 
     def scenario(server: Server) -> int:
-        running = server.engine.submit(text(1, 100))
-        running.sampling_params.max_new_tokens = 1000
+        if holder == "long reply":
+            server.engine.submit(text(1, 100)).sampling_params.max_new_tokens = 1000
+        else:
+            session = OpenSessionReqInput(capacity_of_str_len=100_000, session_id="s", streaming=True)
+            server.engine.scheduler.open_session(session)
+            server.hit(text(1, 100), session_params=SessionParams(id="s"))
         server.hit(text(2, 30))
         server.restart_node()
         server.displace()
-        assert not running.finished()
+        assert server.engine.cache.protected_size() >= 96 * PAGE_TOKENS  # its whole chunks
         return server.hit(text(2, 30))
 
     assert run(scenario, "dense", True) == 30
+
+
+@pytest.mark.parametrize("node", ["16MiB"], indirect=True)
+@pytest.mark.parametrize("model", ["window", "recurrent"])
+def test_full_node_keeps_the_window_or_state_of_a_shared_prompt(run: Run, node: Node, model: str) -> None:
+    """One conversation keeps the prompt's attention pages in use, while SGLang drops its window or state."""
+
+    def scenario(server: Server) -> int:
+        for seed in range(100, 103):
+            server.hit(SYSTEM + text(seed, 5))
+        conversation = SYSTEM + text(100, 5)
+        for turn in range(30):
+            conversation += text(500 + turn, 6)
+            server.hit(conversation)
+            server.hit(text(700 + turn, 4))
+        server.displace()
+        return server.stored(SYSTEM + text(110, 5))
+
+    assert run(scenario, model, True, staging_bytes=1 << 20) == 25
+    assert any("engine_held" in name for name in metrics(node, "kvtier_tier_evictions_total"))
+
+
+def hold_back_saves(server: Server) -> None:
+    """Let no save end, as if the node were slow but still responding."""
+    server.linker._saves.count_completed = lambda: 0
+
+
+def test_slow_saves_leave_the_engine_room_for_misses(run: Run) -> None:
+    def scenario(server: Server) -> int:
+        for seed in range(25):
+            server.hit(text(seed, 10))
+        hold_back_saves(server)
+        requests = [server.engine.submit(text(200 + seed, 28), custom_params=NOT_STORED) for seed in range(8)]
+        for _ in range(100):
+            server.engine.step()
+        return sum(request.finished() for request in requests)
+
+    assert run(scenario, "dense", True) == 8
+
+
+@each_mode
+def test_requests_wait_while_slow_saves_hold_all_states(run: Run, exclusive: bool) -> None:
+    def scenario(server: Server) -> None:
+        hold_back_saves(server)
+        requests = []
+        for seed in range(40):
+            requests.append(server.engine.submit([*text(seed, 2), 5]))
+            server.engine.step()
+            server.engine.step()
+        assert not requests[-1].finished()
+
+        del server.linker._saves.count_completed
+        server.hit(text(50, 2))
+        assert all(request.output_ids for request in requests)
+
+    run(scenario, "recurrent", exclusive)
 
 
 def test_eviction_without_a_save_is_counted(run: Run) -> None:
@@ -339,6 +401,18 @@ def test_only_a_request_after_a_purge_stores_again(run: Run, exclusive: bool, la
         return server.stored(SYSTEM + text(2, 10))
 
     assert run(scenario, "dense", exclusive, ranks=2) == pages
+
+
+@each_mode
+def test_request_without_a_lookup_stores_again_after_a_purge(run: Run, exclusive: bool) -> None:
+    def scenario(server: Server) -> int:
+        server.hit(SYSTEM)
+        server.purge()
+        server.hit(SYSTEM)
+        server.displace()
+        return server.stored(SYSTEM)
+
+    assert run(scenario, "dense", exclusive) == 25
 
 
 @each_mode

@@ -45,7 +45,7 @@ func checkStorageBackend(given options) error {
 		return replaceHiCache(given)
 	}
 	// A decode engine can offload to the backend without a hierarchical cache.
-	if !hasHiCache(given) && given["disaggregation-mode"] != "decode" {
+	if !hasHiCache(given) && given[disaggregationFlag] != "decode" {
 		return fmt.Errorf("--%s has no effect without --enable-hierarchical-cache; add that", storageFlag)
 	}
 	if given.isOn(linkerConfigFlag) {

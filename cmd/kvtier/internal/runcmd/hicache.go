@@ -17,7 +17,9 @@ const (
 	hicacheSizeFlag   = "hicache-size"  // in GB, for each rank
 	hicacheRatioFlag  = "hicache-ratio" // of each rank's KV cache
 	hicachePolicyFlag = "hicache-write-policy"
-	serversFlag       = "nnodes"
+
+	disaggregationFlag = "disaggregation-mode"
+	serversFlag        = "nnodes"
 )
 
 const (
@@ -76,6 +78,12 @@ func replaceHiCache(given options) error {
 	}
 }
 
+// wantsExclusive reports whether the linker's setting "exclusive" should replace HiCache's policy. A decode engine
+// allocates whole prompts without notice, so its linker could not save the evicted pages in time.
+func wantsExclusive(given options) bool {
+	return given[hicachePolicyFlag] == writeBack && given[disaggregationFlag] != "decode"
+}
+
 // advisedLinkerConfig returns the linker's configuration that corresponds to HiCache's policy. It keeps the settings
 // that the user has given to kvtier's linker.
 func advisedLinkerConfig(given options) string {
@@ -85,7 +93,7 @@ func advisedLinkerConfig(given options) string {
 	}
 	_ = json.Unmarshal([]byte(linkerConfig), &config) // a constant
 
-	if given[hicachePolicyFlag] == writeBack {
+	if wantsExclusive(given) {
 		settings := map[string]any{"exclusive": true}
 		own, _ := config["linker_extra_config"].(map[string]any)
 		maps.Copy(settings, own)

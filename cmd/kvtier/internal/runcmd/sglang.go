@@ -49,6 +49,7 @@ var cacheConflicts = []string{"enable-lmcache", "disable-radix-cache", "enable-k
 var sglangFlags = slices.Concat(
 	[]string{linkerFlag, linkerBackendFlag, linkerConfigFlag, hicacheFlag, hicacheAliasFlag},
 	[]string{storageFlag, storageConfigFlag, hicacheSizeFlag, hicacheRatioFlag, hicachePolicyFlag, serversFlag},
+	[]string{disaggregationFlag},
 	[]string{tpFlag, ppFlag, dpFlag, cpFlag, dcpFlag, prefillCPFlag, unifiedMemoryFlag, layerSplitFlag, hostLayoutFlag},
 	cacheConflicts, pageSizeFlags, slices.Sorted(maps.Keys(aliases)),
 )
@@ -129,7 +130,7 @@ func sglangNotices(command []string) (notices []string) {
 	case obstacle != "":
 		notices = append(notices, fmt.Sprintf("%s rules out kvtier's linker, so SGLang gets HiCache with kvtier's "+
 			"storage backend; %s", obstacle, storageSizing))
-	case given[hicachePolicyFlag] == writeBack && !strings.Contains(given[linkerConfigFlag], "exclusive"):
+	case wantsExclusive(given) && !strings.Contains(given[linkerConfigFlag], "exclusive"):
 		notices = append(notices, fmt.Sprintf("--%s has no effect on kvtier's linker; for the same effect, use %s",
 			hicachePolicyFlag, shellJoin("--"+linkerConfigFlag, advisedLinkerConfig(given))))
 	}

@@ -56,6 +56,7 @@ func TestAdvisedFlagsAreAccepted(t *testing.T) {
 		{"--enable-hierarchical-cache --hicache-ratio 1", "KvtierLinker", "exclusive"},
 		{"--enable-hicache --hicache-write-policy write_through_selective", "KvtierLinker", "exclusive"},
 		{back, `{"exclusive":true}`, "hicache"},
+		{back + " --disaggregation-mode decode", "KvtierLinker", "exclusive"},
 		{back + mooncake, `{"exclusive":true}`, "hicache"},
 		{back + salted, `{"exclusive":true,"salt":"a"}`, "hicache"},
 		{back + storage + " --dcp-size 8", `{"exclusive":true}`, "hicache"},

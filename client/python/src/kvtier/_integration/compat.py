@@ -134,7 +134,7 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:_mha_device_pool_entry": (),
     "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:resolve_hybrid_device_pool_group": (),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinker": (
-        *("load_mode", "prefetch_async_lookup", "record_transfer_ready"),
+        *("load_mode", "prefetch_async_lookup", "record_transfer_ready", "publishes_inserted_kv"),
         *("submit_lookup", "select_prefetch_path", "prefetch", "lookup", "load", "offload", "reset", "close"),
         *("start_layer_wise_loading", "finish_layer_wise_loading", "cancel_queued_load"),
         *("num_completed_offloads", "pop_completed_offload"),
@@ -142,11 +142,15 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper": (
         *("cache", "prefetch", "_start_prefetch_load", "_offload_node", "cache_linker", "commit_completed_offloads"),
         *("_finish_prefetch", "check_prefetch_events", "prefetches", "pending_offloads", "next_offload_seq"),
+        *("pending_publications", "_finish_publications"),
     ),
     "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": (
         *("linker", "components", "tree_components", "insert", "touch_prefix", "root_node_handle"),
-        *("inc_lock_ref", "dec_lock_ref", "_pool_available"),
+        *("inc_lock_ref", "dec_lock_ref", "_pool_available", "session"),
     ),
+    "sglang.srt.session.streaming_session:StreamingSession": ("slots",),
+    "sglang.srt.session.streaming_session:SessionSlot": ("lock",),
+    "sglang.srt.mem_cache.base_prefix_cache:TreeLock": ("node",),
     "sglang.srt.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore": (
         *("collect_path_info", "collect_full_device_indices", "get_parent_node_id", "get_component_device_value"),
         "build_external_linker_offload_transfers",
@@ -156,7 +160,7 @@ SGLANG_LINKER: Requirements = {
     ),
     "sglang.srt.mem_cache.unified_cache.components.swa:SWAComponent": ("sliding_window_size",),
     "sglang.srt.mem_cache.base_prefix_cache:InsertParams": ("key", "session_id"),
-    "sglang.srt.mem_cache.base_prefix_cache:InsertResult": ("last_device_node",),
+    "sglang.srt.mem_cache.base_prefix_cache:InsertResult": ("last_device_node", "prefix_len"),
     "sglang.srt.mem_cache.base_prefix_cache:IncLockRefResult": ("to_dec_params",),
     "sglang.srt.managers.req:Req": ("linker_offload_skip_prefix_len",),
     "sglang.srt.managers.scheduler:Scheduler": ("running_batch",),

@@ -35,6 +35,9 @@ _MARGIN_STATES = 4  # a request takes up to three when it starts
 _MARGIN_SHARE = 0.03  # of the pool, if that is more: it covers decoding, and many short requests
 _UNCHUNKED_TOKENS = 16384  # SGLang's default limit on a step's prefill, which applies without chunks
 
+# A save locks its whole path. While the node is slow, the rest of the pool must stay available to requests.
+_MAX_LOCKED_SHARE = 0.25
+
 
 @dataclasses.dataclass
 class _Entry:
@@ -44,6 +47,8 @@ class _Entry:
     permit: Permit | None = None
     # It has had its turn to be saved again since its last use, so SGLang may evict it.
     is_released: bool = False
+    # It has had several children, so further requests are likely to resume after it.
+    is_branch: bool = False
     # On rank 0, while the node has been told that the engine holds it: its chain's hashes, and its place in them.
     mark: tuple[bytes, Span] | None = None
 
@@ -55,7 +60,7 @@ class _Gate:
     found: Future[list[int]]
     result: Future[list[int]]
     deadline: float  # on the monotonic clock
-    needs_settled: int | None = None  # saves that must have ended; known from the next step on
+    needs_settled: int | None = None  # saves that must have ended; None until all of them are queued
 
 
 class ExclusiveCache:
@@ -80,8 +85,9 @@ class ExclusiveCache:
         # Coldest first, so a child precedes its parent. A tree node that SGLang has evicted stays until a scan
         # reaches it, which is soon, because evictions happen at the cold end.
         self._entries: OrderedDict[int, _Entry] = OrderedDict()
-        self._margins: dict[Any, int] = {}  # slots, by SGLang's ComponentType
-        self._scanned: dict[Any, int] | None = None  # the last scan's shortfalls; None if the order has changed since
+        self._pool_slots: dict[Any, int] = {}  # by SGLang's ComponentType
+        self._scanned: dict[Any, int] | None = None  # the last scan's shortfalls; None if another scan is due
+        self._locked: dict[Span, int] = {}  # by this class's saves, each until that many saves have ended
         self._last_release = 0  # `Saves.queued` after the latest save that this class has queued
         self._unmarked: deque[tuple[int, int]] = deque()  # saves that must have ended, and the end of a path
         self._gates: list[_Gate] = []  # at most one for each waiting request
@@ -96,6 +102,7 @@ class ExclusiveCache:
             entry = self._entries.setdefault(span.node, _Entry())
             self._entries.move_to_end(span.node)
             entry.is_released = False
+            entry.is_branch |= span.children > 1
             if permit is not None:
                 # One request of low value does not lower a prefix that others share.
                 is_valued = entry.permit is not None and entry.permit.retention is None
@@ -149,22 +156,27 @@ class ExclusiveCache:
         lookup_pages = sum(len(state.hashes) for state in prefetches if state.lookup_future is not None)
         shortfalls = self._shortfalls(cache, lookup_pages)
         if shortfalls != self._scanned:
-            # SGLang cannot evict what these hold, however long ago they began.
-            running = self._scheduler.running_batch.reqs if self._scheduler is not None else []
-            locked = {state.anchor_node_id for state in prefetches}
-            locked.update(request.last_node for request in running if is_tree_node(request.last_node))
-            self._release(cache, self._find_cold(cache, dict(shortfalls), locked))
-            self._scanned = shortfalls
+            cold = self._find_cold(cache, dict(shortfalls), self._busy_nodes(cache, prefetches))
+            is_covered = self._release(cache, cold)
+            self._scanned = shortfalls if is_covered else None
+
+    def _busy_nodes(self, cache: Any, prefetches: list[Any]) -> set[int]:
+        """Return the ends of the paths that SGLang cannot evict, however long ago they were last used."""
+        running = self._scheduler.running_batch.reqs if self._scheduler is not None else []
+        nodes = [request.last_node for request in running]
+        nodes += [state.anchor_node_id for state in prefetches]
+        nodes += [slot.lock.node for slot in cache.session.slots.values() if slot.lock]  # streaming sessions
+        return set(filter(is_tree_node, nodes))
 
     def _open_gates(self) -> None:
         now = time.monotonic()
         for gate in self._gates:
-            if gate.needs_settled is None:
+            if gate.needs_settled is None and self._scanned is not None:
                 gate.needs_settled = self._last_release
             if not gate.found.done():
                 continue
             is_hit = bool(gate.found.result())
-            has_room = gate.needs_settled <= self._saves.settled
+            has_room = gate.needs_settled is not None and gate.needs_settled <= self._saves.settled
             if has_room or not is_hit or now > gate.deadline:
                 _open(gate, gate.found.result())
         self._gates = [gate for gate in self._gates if not gate.result.done()]
@@ -178,6 +190,7 @@ class ExclusiveCache:
         for entry in self._entries.values():
             self._unmark(entry)
         self._entries.clear()
+        self._locked.clear()
         self._scanned = None
 
     # Choosing what to save.
@@ -187,16 +200,15 @@ class ExclusiveCache:
         shortfalls = {}
         for component in cache.tree_components:
             free = cache._pool_available(component)
-            if component not in self._margins:  # the first step finds the pools empty
-                least = _MARGIN_STATES if component.name == "MAMBA" else _MARGIN_CHUNKS * self._chunk_tokens
-                self._margins[component] = max(least, int(_MARGIN_SHARE * free))
-            shortfalls[component] = self._margins[component] - free
+            size = self._pool_slots.setdefault(component, free)  # the first step finds the pools empty
+            least = _MARGIN_STATES if component.name == "MAMBA" else _MARGIN_CHUNKS * self._chunk_tokens
+            shortfalls[component] = max(least, int(_MARGIN_SHARE * size)) - free
             if component.name == "FULL":
                 # Whether a lookup will hit is the node's answer, on which the ranks may disagree.
                 shortfalls[component] += lookup_pages * cache.page_size
         return shortfalls
 
-    def _find_cold(self, cache: Any, shortfalls: dict[Any, int], locked: set[int]) -> list[int]:
+    def _find_cold(self, cache: Any, shortfalls: dict[Any, int], in_use: set[int]) -> list[int]:
         """Return the unreleased ones among the coldest tree nodes that cover the shortfalls, children first."""
         cold = []
         evicted = []
@@ -211,7 +223,7 @@ class ExclusiveCache:
                 evicted.append(node)
                 continue
 
-            if node in locked and node not in busy:
+            if node in in_use and node not in busy:
                 busy_ends.append(node)
                 busy.update(span.node for span in Path(cache, node).spans)
             if node in busy:
@@ -235,13 +247,19 @@ class ExclusiveCache:
             metrics.count_unsaved_blocks(span.end - span.start)
             self._unmark(entry)
 
-    def _release(self, cache: Any, cold: list[int]) -> None:
-        """Save tree nodes again, and with them the ancestors that SGLang evicts at the same time."""
+    def _release(self, cache: Any, cold: list[int]) -> bool:
+        """Save tree nodes again, and with them the ancestors that SGLang evicts at the same time.
+
+        Returns False if some must wait until earlier saves have ended.
+        """
+        self._locked = {span: needed for span, needed in self._locked.items() if needed > self._saves.settled}
         chosen = set(cold)
         for node in cold:
             if self._entries[node].is_released:
                 continue
             path = Path(cache, node)
+            if not self._may_lock(path):
+                return False
             self._inherit_permits(path)
             storable = set(self._storable(path))
 
@@ -251,6 +269,7 @@ class ExclusiveCache:
                     break
                 leaving.append(span)
 
+            queued_before = self._saves.queued
             for span in reversed(leaving):  # parents first, so that the node sees no gap
                 entry = self._entries[span.node]
                 if not entry.is_released and entry.permit is not None and span in storable:
@@ -259,6 +278,17 @@ class ExclusiveCache:
                     self._last_release = self._saves.queued
                 entry.is_released = True
                 entry.mark = None
+            if self._last_release > queued_before:
+                self._locked.update(dict.fromkeys(path.spans, self._last_release))
+        return True
+
+    def _may_lock(self, path: Path) -> bool:
+        """Return whether a path fits beside those that are being saved. One path is allowed, however long it is."""
+        if not self._locked:
+            return True
+        blocks = sum(span.end - span.start for span in {*self._locked, *path.spans})
+        (pool_tokens,) = (slots for component, slots in self._pool_slots.items() if component.name == "FULL")
+        return bool(blocks * path.cache.page_size <= _MAX_LOCKED_SHARE * pool_tokens)
 
     def _inherit_permits(self, path: Path) -> None:
         """Give a path's tree nodes the permit that they had before a split.
@@ -303,10 +333,23 @@ class ExclusiveCache:
         if not held:
             return
 
+        # SGLang drops a window or a state that no request has resumed at for a while, although its path is in use.
+        # So the linker cannot save it again in time, and the node must keep that of a branch point.
+        ranges = []
+        first = 0
+        resume_blocks = path.resume_blocks()
+        for span, entry in held:
+            if entry.is_branch and resume_blocks:
+                ranges.append((first, span.end - resume_blocks))
+                first = span.end
+        last, _ = held[-1]
+        ranges.append((first, last.end))
+
         try:
-            last, _ = held[-1]
             hashes = keys.hash_keys(path.keys[: last.end])
-            self._transfers.touch(hashes, 0, exclusive=True)
+            for start, end in ranges:
+                if start < end:
+                    self._transfers.touch(hashes[: end * BLOCK_HASH_BYTES], start, exclusive=True)
         except Exception as e:
             log_failure("marking the engine's pages", e)
             return

@@ -70,20 +70,30 @@ def _on_offloads_committed(wrapper: Any, successes: list[bool]) -> None:
 
 def _on_inserted(result: Any, cache: Any, params: Any) -> None:
     linker = _linker_of(cache.linker)
-    if linker is None or result.last_device_node is None:
+    if linker is None:
         return
     try:
-        linker._inserted(cache, params, result.last_device_node)
+        # SGLang has locked the tree node for `publish_inserted_kv`, which does nothing. A decode engine might
+        # never poll to find that out.
+        cache.linker._finish_publications(len(cache.linker.pending_publications))
+        if result.last_device_node is not None:
+            linker._inserted(cache, params, result)
     except Exception as e:
         log_failure("following SGLang's cache", e)
 
 
 def _on_enqueued(_: None, wrapper: Any, req: Any) -> None:
+    """SGLang has queued a request, with or without a lookup."""
     linker = _linker_of(wrapper)
-    if linker is None or linker._exclusive is None:
+    if linker is None:
         return
-    with contextlib.suppress(KeyError):  # SGLang has not matched the request again, and its old match is evicted
-        linker._exclusive.used(wrapper.cache, req.last_node)
+    if linker._exclusive is not None:
+        with contextlib.suppress(KeyError):  # SGLang has not matched the request again, and its old match is evicted
+            linker._exclusive.used(wrapper.cache, req.last_node)
+    try:
+        linker._purges.begin(req)
+    except Exception as e:
+        log_failure("lookup", e)
 
 
 def _on_poll(wrapper: Any) -> None:
@@ -139,8 +149,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         pools = DevicePools(server_args, params, components)
         observe(f"{_WRAPPER}.commit_completed_offloads", _on_offloads_committed)
         observe(f"{_CACHE}.insert", _on_inserted, after=True)
+        observe(f"{_WRAPPER}.prefetch", _on_enqueued, after=True)
         if is_exclusive:
-            observe(f"{_WRAPPER}.prefetch", _on_enqueued, after=True)
             observe(f"{_WRAPPER}.check_prefetch_events", _on_poll)
         if not checks_nan:
             pools.checks.clear()
@@ -157,6 +167,10 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if pools.ranks > 1:
             compare_ranks(params.attn_tp_cache_group or params.tp_cache_group, link.cache_identity())
         self.pools = dict.fromkeys(pools.names)
+
+        # A save locks its state. Only if this is set does SGLang count the free states before it admits a request.
+        # Otherwise it crashes when slow saves have locked them all.
+        self.publishes_inserted_kv = "mamba" in map(str, pools.names)
         self._transfers = Transfers(link, pools, _among_workers(pinning, server_args, pools))
         self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None
         self._session_retention = Retention(0, session_ttl, refresh_on_hit=True) if session_ttl else None
@@ -209,7 +223,6 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     def _begin_lookup(self, transfers: list[Any]) -> tuple[bytes, int]:
         """Open the request's session. Returns its hashes, and how many of them SGLang has."""
         chain = callers.lookup_chain(_keys_of(transfers))
-        self._purges.begin(chain.request)
         hashes = keys.hash_keys(chain.keys)
         self._record(self._session_of(chain), hashes[: chain.first * BLOCK_HASH_BYTES], prompt=hashes)
         return hashes, chain.first
@@ -284,12 +297,13 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         """Return the oldest offload's result. SGLang asks once all ranks have completed it."""
         return self._saves.pop()
 
-    def _inserted(self, cache: Any, params: Any, node: int) -> None:
-        """Follow an insertion into the radix tree, with SGLang's InsertParams, that has ended at a tree node."""
+    def _inserted(self, cache: Any, params: Any, result: Any) -> None:
+        """Follow an insertion into the radix tree, given SGLang's InsertParams and InsertResult."""
+        node = result.last_device_node
         load = callers.inserted_load()
         chain = load or callers.inserting_chain(cache, params.session_id)
         if load is not None:
-            self._saves.loaded(load)
+            self._saves.loaded(load, kept_blocks=result.prefix_len // cache.page_size)
         else:
             self._saves.offer(chain, node)
 

@@ -24,10 +24,9 @@ class PurgeFence:
         self._noticed_at = -math.inf  # when _latest last changed, on SGLang's clock
 
     def begin(self, request: Any) -> None:
-        """Note that a request, which may be None, is being queued. A retracted one keeps its first value."""
+        """Note that a request is being queued. A retracted one keeps its first value."""
         self._refresh()
-        if request is not None:
-            self._by_request.setdefault(request, self._latest)
+        self._by_request.setdefault(request, self._latest)
 
     def began_after(self, request: Any) -> int | None:
         """Return the began_after of a request's saves."""
@@ -35,7 +34,7 @@ class PurgeFence:
             return None
         self._refresh()
 
-        # SGLang makes no lookup for a prompt that it has cached. Such a request counts as older than
+        # SGLang does not queue a decode engine's requests with the linker. Such a request counts as older than
         # every purge, unless it arrived after the linker noticed the latest one.
         is_recent = request.time_stats.scheduler_recv_time > self._noticed_at
         return self._by_request.setdefault(request, self._latest if is_recent else 0)

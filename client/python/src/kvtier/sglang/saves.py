@@ -128,7 +128,7 @@ class Saves:
 
         is_faulty = chain.request in self._faulty_requests
         if not is_faulty:
-            self._forget_faults(chain)
+            self._forget_faults(chain.keys[chain.first :])
         if chain.cache is not None:
             self.offer(chain, chain.cache.tree_core.get_parent_node_id(chain.node))
         self._advance(chain.request, len(chain.keys))
@@ -137,9 +137,12 @@ class Saves:
         self._append(save, [] if is_faulty else transfers, permit)
         return True
 
-    def loaded(self, chain: Chain) -> None:
-        """Note that a load has joined the tree. chain.node is the tree node that it continues."""
-        self._forget_faults(chain)
+    def loaded(self, chain: Chain, kept_blocks: int) -> None:
+        """Note that a load has joined the tree. chain.node is the tree node that it continues.
+
+        For the chain's first kept_blocks, SGLang has kept its own pages, and with them any NaN.
+        """
+        self._forget_faults(chain.keys[kept_blocks:])
         self.offer(chain, chain.node)
         self._advance(chain.request, len(chain.keys))
 
@@ -204,10 +207,10 @@ class Saves:
         if request is not None:
             self._offered[request] = max(self._offered.get(request, 0), blocks)
 
-    def _forget_faults(self, chain: Chain) -> None:
+    def _forget_faults(self, new_keys: list[str]) -> None:
         """Give the blocks of a first save or a load another chance, because their pages may be new."""
         if self._faulty_keys:
-            for key in chain.keys[chain.first :]:
+            for key in new_keys:
                 self._faulty_keys.pop(key, None)
 
     # Results.

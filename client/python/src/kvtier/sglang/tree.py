@@ -79,6 +79,19 @@ class Path:
         present = [transfer for transfer in transfers if transfer is not None]
         return present if len(present) == len(transfers) else []
 
+    def resume_blocks(self) -> int:
+        """Return how many of a prefix's last blocks hold its window or its state. 0: the model has neither."""
+        blocks = 0
+        for component in self.cache.tree_components:
+            if component.name == "SWA":
+                blocks = max(blocks, self._window_pages(component))
+            elif component.name == "MAMBA":
+                blocks = max(blocks, 1)
+        return blocks
+
+    def _window_pages(self, component: Any) -> int:
+        return int(-(-self.cache.components[component].sliding_window_size // self.cache.page_size))
+
     def _state(self, component: Any, last: Span) -> Transfer | None:
         slot = self.cache.tree_core.get_component_device_value(last.node, component)
         return None if slot is None else Transfer("mamba", [self.keys[last.end - 1]], slot)
@@ -86,8 +99,7 @@ class Path:
     def _window(self, component: Any, last: Span) -> Transfer | None:
         # A window can reach into earlier tree nodes. A lock on the last one covers those pages too, but no others.
         page = self.cache.page_size
-        window_pages = -(-self.cache.components[component].sliding_window_size // page)
-        first = max(last.end - window_pages, 0)
+        first = max(last.end - self._window_pages(component), 0)
 
         pieces = []
         for span in self.spans:
