@@ -298,9 +298,13 @@ class Traffic:
         saves_reply = sent.session or self.scenario.options["settings"].get("save_replies", True)
         tokens = ((request.num_tokens if saves_reply else request.num_prompt_tokens) - 1) // page * page
 
-        # A known loss: when accepted drafts cross the end of a chunk, vLLM frees its last block before that has a hash.
+        # A known loss: vLLM frees a chunk's last block before the connector has seen its hash. That happens when
+        # accepted drafts cross the end of the chunk, or when the last of overlapped steps ends exactly there.
+        options = self.scenario.options
         crosses_chunk = (request.num_prompt_tokens - 1) // CHUNK < tokens // CHUNK
-        if self.scenario.model == "chunked" and self.scenario.options["drafts"] and crosses_chunk:
+        is_capped = request.status == RequestStatus.FINISHED_LENGTH_CAPPED
+        stops_at_chunk_end = options["overlap"] and is_capped and (request.num_tokens - 1) % CHUNK == 0
+        if self.scenario.model == "chunked" and crosses_chunk and (options["drafts"] or stops_at_chunk_end):
             return tokens // CHUNK * CHUNK - BLOCK
         return tokens
 
