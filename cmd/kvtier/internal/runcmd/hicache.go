@@ -32,15 +32,15 @@ const (
 		"duplicates, so give the node a small --ram and a large --nvme"
 )
 
-// flagChanges is the refusal of a command, with the changes after which run accepts it.
-type flagChanges struct {
+// flagChangesError is the refusal of a command, with the changes after which run accepts it.
+type flagChangesError struct {
 	reason string
 	remove []string // flags without their values
 	add    []string
 	sizing string
 }
 
-func (c *flagChanges) Error() string {
+func (c *flagChangesError) Error() string {
 	lines := []string{c.reason + "; change the engine's arguments or its --config file:"}
 	if len(c.remove) > 0 {
 		lines = append(lines, "remove: "+strings.Join(c.remove, " "))
@@ -68,7 +68,7 @@ func replaceHiCache(given options) error {
 	if given.count(dcpFlag) > 1 && hasStorageBackend(given) {
 		reason = fmt.Sprintf("--%s rules out kvtier's storage backend, but not its linker", dcpFlag)
 	}
-	return &flagChanges{
+	return &flagChangesError{
 		reason: reason,
 		remove: remove,
 		add: []string{

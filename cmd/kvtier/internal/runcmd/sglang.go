@@ -213,7 +213,7 @@ func storageArgs(given options) ([]string, error) {
 	if len(conflicts) == 0 && !hasHiCache(given) {
 		return needed, nil
 	}
-	return nil, &flagChanges{
+	return nil, &flagChangesError{
 		reason: linkerObstacle(given) + " rules out kvtier's linker, so kvtier must be HiCache's storage backend",
 		remove: conflicts,
 		add:    needed,
