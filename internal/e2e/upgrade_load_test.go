@@ -103,11 +103,28 @@ func (e *steadyEngine) read(ns paging.NamespaceID, hashes []paging.BlockHash) ma
 	return hits
 }
 
-// checkDurable fails unless every durable block hits on the engine's own node. Peers and the bucket would
-// otherwise hide the loss of a disk.
+// checkDurable fails unless the engine's own node stores every durable block, and all of them can be read. Peers
+// and the bucket would otherwise hide the loss of a disk.
+//
+// A lookup tells where the blocks are. A fetch cannot, because on a busy machine it takes the pages that are
+// overdue on the disk from a peer.
 func (e *steadyEngine) checkDurable() error {
 	durable, _ := e.progress()
-	if hits := e.read(e.ns, durable); hits[client.TierRAM]+hits[client.TierNVMe] != len(durable) {
+	prefix, err := e.client.Lookup(e.t.Context(), e.ns, durable, paging.PartSet{})
+	if err != nil {
+		return fmt.Errorf("look up the durable blocks of engine %d: %w", e.node, err)
+	}
+
+	stored := map[client.Tier]int{}
+	for _, tier := range prefix.Tiers {
+		stored[tier]++
+	}
+	if stored[client.TierRAM]+stored[client.TierNVMe] != len(durable) {
+		return fmt.Errorf("the %d durable blocks of engine %d are in %v", len(durable), e.node, stored)
+	}
+
+	hits := e.read(e.ns, durable)
+	if hits[client.TierRAM]+hits[client.TierNVMe]+hits[client.TierRemote] != len(durable) {
 		return fmt.Errorf("the %d durable blocks of engine %d hit in %v", len(durable), e.node, hits)
 	}
 	return nil
