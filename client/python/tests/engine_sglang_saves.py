@@ -314,7 +314,8 @@ def test_full_node_keeps_the_window_or_state_of_a_shared_prompt(run: Run, node: 
         for turn in range(30):
             conversation += text(500 + turn, 6)
             server.hit(conversation)
-            server.hit(text(700 + turn, 4))
+            if model == "window":  # the recurrent model's states fill the node by themselves
+                server.hit(text(700 + turn, 4))
         server.displace()
         return server.stored(SYSTEM + text(110, 5))
 
