@@ -308,14 +308,16 @@ def test_full_node_keeps_the_window_or_state_of_a_shared_prompt(run: Run, node: 
     """One conversation keeps the prompt's attention pages in use, while SGLang drops its window or state."""
 
     def scenario(server: Server) -> int:
+        for seed in range(700, 704):  # so that the node evicts every marked block at once
+            server.hit(text(seed, 100))
+        server.engine.flush()
+
         for seed in range(100, 103):
             server.hit(SYSTEM + text(seed, 5))
         conversation = SYSTEM + text(100, 5)
         for turn in range(30):
             conversation += text(500 + turn, 6)
             server.hit(conversation)
-            if model == "window":  # the recurrent model's states fill the node by themselves
-                server.hit(text(700 + turn, 4))
         server.displace()
         return server.stored(SYSTEM + text(110, 5))
 
@@ -462,9 +464,9 @@ def test_pages_of_older_weights_are_not_saved_again(run: Run, node: Node, exclus
 
 @each_mode
 @pytest.mark.parametrize("is_found", ["by the first save", "by the second save"])
-def test_nothing_is_saved_again_from_a_nan_on(run: Run, exclusive: bool, is_found: str) -> None:
+def test_nothing_is_saved_again_from_a_nan_on(run: Run, node: Node, exclusive: bool, is_found: str) -> None:
     """Rank 1 computes a NaN in page 10, and both ranks compute finite but wrong pages after page 16."""
-    prompt = text(2, 40)
+    prompt = text(2, 120)  # so long that its end is saved again well before its start
 
     def compute_fault(server: Server) -> None:
         if is_found == "by the second save":  # the first one copies nothing, because the node has the pages
@@ -479,8 +481,10 @@ def test_nothing_is_saved_again_from_a_nan_on(run: Run, exclusive: bool, is_foun
             server.offset = 1
             server.hit(prompt)
         server.displace()
+        server.engine.flush()  # waits for the discards
 
     run(compute_fault, "dense", exclusive, ranks=2)
+    assert sum(metrics(node, 'kvtier_tier_bytes{state="page",tier="ram"}').values()) == 2 * 9 * PAGE_BYTES
 
     def fill_the_gap(server: Server) -> list[int]:
         before = server.hit(prompt[: 16 * PAGE_TOKENS])
