@@ -69,6 +69,15 @@ def hit(engine: SteppedEngine, prompt: Sequence[int], **options: Any) -> int | N
     return engine.hits(serve(engine, prompt, **options))[0]
 
 
+def deliver_reports(engine: SteppedEngine) -> None:
+    """Let the node hear of the scheduler's lookups, as it would long before a real conversation's next turn.
+
+    They go out in batches. One that arrives after the workers have loaded later turns makes the node keep its
+    prompt's last pages again.
+    """
+    engine.connector_scheduler.link.client._connection().reports.await_touches(timeout=60)
+
+
 def stored(engine: SteppedEngine, request: Request, part: int = 1) -> list[int]:
     """Return the indexes of a request's blocks that have a page of one part, by default a window or a state."""
     link = engine.connector_scheduler.link
@@ -216,6 +225,7 @@ def test_later_turns_supersede_a_prompt_without_a_promise(rig: Rig, node: Node, 
     for name, options in PROMISES.items():
         serve(engine, text(270, name), **options)
         for length in (660, 1040):
+            deliver_reports(engine)
             if not own_cache:
                 engine.wipe()
             engine.hits(engine.send(text(length, name)))
