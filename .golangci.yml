@@ -1,7 +1,7 @@
 version: "2"
 run:
   timeout: 15m
-  build-tags: [e2e, failpoint, deploy, kubernetes, monitoring, console, platforms, s3, scale, upgrade]
+  build-tags: [e2e, failpoint, deploy, kubernetes, monitoring, console, platforms, s3, scale, simulation, upgrade]
 issues:
   max-issues-per-linter: 0
   max-same-issues: 0

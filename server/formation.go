@@ -72,6 +72,7 @@ func openFormation(
 		ID:       j.identity.Node,
 		Listen:   j.cfg.PeerListen,
 		Links:    j.links,
+		Network:  j.network,
 		TLS:      j.tls,
 		Insecure: j.cfg.AllowsInsecure(config.PeerListener),
 		Reserve:  finder.Reserve,

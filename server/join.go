@@ -42,8 +42,9 @@ type joiner struct {
 	dir       *datadir.Dir
 	identity  datadir.Identity
 	gate      *release.Gate
-	tls       *peer.TLS // nil for plaintext
-	gossipKey []byte    // nil for plaintext
+	network   peer.Network // nil for TCP
+	tls       *peer.TLS    // nil for plaintext
+	gossipKey []byte       // nil for plaintext
 	addresses config.Addresses
 	links     []netip.Addr           // see config.Config.LinkAddresses
 	record    *datadir.ClusterRecord // nil until a new node has found its cluster
@@ -192,6 +193,7 @@ func (j *joiner) probe(ctx context.Context, address string) probeResult {
 		peer.DiscoverConfig{
 			ID:       j.identity.Node,
 			Address:  address,
+			Network:  j.network,
 			TLS:      j.tls,
 			Insecure: j.cfg.AllowsInsecure(config.PeerListener),
 		},

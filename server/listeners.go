@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/sockets"
 )
@@ -43,20 +44,26 @@ type listeners struct {
 	socketError   atomic.Value // see socketProblem
 }
 
-// open binds all sockets. The caller must call close even if open fails.
+// open binds all sockets. A nil network means TCP. The caller must call close even if open fails.
 //
 //nolint:contextcheck // binding a Unix socket does not block
 func (l *listeners) open(
 	ctx context.Context,
 	cfg *config.Config,
+	network peer.Network,
 	certs *auth.CertReloader,
 	log *slog.Logger,
 ) (err error) {
+	listen := listenTCP
+	if network != nil {
+		listen = network.Listen
+	}
+
 	l.gate = admission.NewGate(admission.Limits{
 		Conns: maxAnonymousConns, Timeout: cfg.AuthTimeout, HandshakeBytes: maxHandshakeBytes,
 	})
 	if cfg.Listen != config.Off {
-		if l.tcp, err = listenTCP(ctx, cfg.Listen); err != nil {
+		if l.tcp, err = listen(ctx, cfg.Listen); err != nil {
 			return fmt.Errorf("listen: %w", err)
 		}
 	}
@@ -88,14 +95,14 @@ func (l *listeners) open(
 	}
 
 	if cfg.HTTPListen != config.Off {
-		tcp, err := listenTCP(ctx, cfg.HTTPListen)
+		tcp, err := listen(ctx, cfg.HTTPListen)
 		if err != nil {
 			return fmt.Errorf("http-listen: %w (each node on a machine needs its own address, or off)", err)
 		}
 		l.http = newHTTPServer(l.gate.Listen(tcp), &l.httpRefused, log)
 	}
 	if cfg.HTTPSListen != config.Off {
-		tcp, err := listenTCP(ctx, cfg.HTTPSListen)
+		tcp, err := listen(ctx, cfg.HTTPSListen)
 		if err != nil {
 			return fmt.Errorf("https-listen: %w", err)
 		}
@@ -106,7 +113,7 @@ func (l *listeners) open(
 		l.https = newHTTPServer(secure, &l.httpRefused, log)
 	}
 	if cfg.MetricsListen != config.Off {
-		tcp, err := listenTCP(ctx, cfg.MetricsListen)
+		tcp, err := listen(ctx, cfg.MetricsListen)
 		if err != nil {
 			return fmt.Errorf("metrics-listen: %w", err)
 		}

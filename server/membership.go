@@ -177,6 +177,7 @@ func (m *membership) newClusterNode(
 		NeverVotes:         gossip.NeverVotes,
 		Gate:               j.gate,
 		Mux:                port,
+		Network:            j.network,
 		PeerListen:         j.cfg.PeerListen,
 		PeerAdvertise:      j.addresses.Peer,
 		PeerLinks:          j.links,
@@ -201,6 +202,9 @@ func (m *membership) newClusterNode(
 		Logger:             j.log,
 		Gossip: func(peerAddress string) (cluster.Members, error) {
 			gossip.PeerAddress = peerAddress
+			if openTransport := tiers.opts.Drivers.Gossip; openTransport != nil {
+				gossip.Transport = openTransport()
+			}
 			members, err := member.Open(gossip)
 			if err != nil {
 				return nil, err

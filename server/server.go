@@ -233,7 +233,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	}
 
 	// Bind the sockets before joining, so that peers never depend on a node that cannot serve.
-	if err := s.listeners.open(ctx, &s.cfg, s.certs, s.log); err != nil {
+	if err := s.listeners.open(ctx, &s.cfg, o.Drivers.Network, s.certs, s.log); err != nil {
 		return err
 	}
 
@@ -259,7 +259,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	if clustered {
 		j := &joiner{
 			cfg: s.cfg, log: s.log, dir: s.dir, identity: s.identity, record: record,
-			addresses: addresses, links: links, gate: s.tiers.gate,
+			addresses: addresses, links: links, gate: s.tiers.gate, network: o.Drivers.Network,
 		}
 		if err := j.loadSecrets(s.certs, membership); err != nil {
 			return err

@@ -17,6 +17,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/member"
+	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
 	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/cluster/transport"
@@ -56,6 +58,10 @@ type Drivers struct {
 	Bucket func(url string) (bucket.Bucket, error)
 	// Clock is optional; see cluster.Config.
 	Clock func() time.Time
+	// Network, if set, replaces TCP for clients and peers.
+	Network peer.Network
+	// Gossip, if set, opens a replacement for gossip's sockets.
+	Gossip func() member.Transport
 }
 
 // tierSet owns the tier drivers and the hierarchy over them. It does not change after startup.

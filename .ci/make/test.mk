@@ -61,6 +61,22 @@ test-failpoints:
 	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
 		-run Failpoint $(TESTFLAGS) $(FAILPOINT_PKGS)
 
+# Only this binary is built with the overlay of Go's runtime. SEEDS is one seed or a range.
+.PHONY: simulate test-simulation simulator
+SIMULATOR := bin/simulation/simulator
+SCENARIO  ?= random
+BUG       ?=
+
+simulator:
+	$(GO) run ./internal/check/failpoint/overlay -simulation bin/simulation
+	$(GO_TEST) -c -tags simulation -overlay bin/simulation/overlay.json -ldflags -w -o $(SIMULATOR) ./internal/simulation
+
+simulate: simulator ## Run whole clusters under random operations and faults, in fake time, from SEEDS
+	$(SIMULATOR) -test.v -test.run '^TestSeeds$$' -seeds '$(SEEDS)' -scenario '$(SCENARIO)' -bug '$(BUG)'
+
+test-simulation: simulator ## Run the simulation's scenarios, and check that it replays seeds and catches planted bugs
+	$(SIMULATOR) -test.v -test.skip '^TestSeeds$$' $(TESTFLAGS:-%=-test.%)
+
 # The programs are the recorded release, the working tree, and an overlay that imitates the release after the tree's.
 RELEASED      ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)
 UPGRADE       := $(CURDIR)/bin/upgrade

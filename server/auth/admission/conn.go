@@ -41,8 +41,9 @@ func (c *Conn) EndHandshake() { c.handshakeEnded.Store(true) }
 
 // NeverBlockWrites makes a write fail instead of waiting while the connection is anonymous, so that
 // a peer that does not read cannot pin the writer's buffer. It suits protocols whose anonymous
-// responses are small, and must be called before the first write.
-func (c *Conn) NeverBlockWrites() { c.neverBlock = true }
+// responses are small, and must be called before the first write. It has no effect on a connection
+// of an injected network, which has no descriptor.
+func (c *Conn) NeverBlockWrites() { _, c.neverBlock = c.Conn.(syscall.Conn) }
 
 // IsAnonymous reports whether the connection has not been promoted yet.
 func (c *Conn) IsAnonymous() bool { return !c.promoted.Load() }

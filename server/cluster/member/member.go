@@ -65,8 +65,12 @@ type Config struct {
 
 	Logger *slog.Logger // nil disables logging
 
-	transport memberlist.Transport // for tests
+	// Transport, if set, replaces the sockets at Bind. Close shuts it down.
+	Transport Transport
 }
+
+// Transport carries gossip's packets and streams.
+type Transport = memberlist.Transport
 
 // Members is the local gossip agent. viewLoop turns memberlist's events into immutable views, and
 // rejoinLoop contacts the seeds and failed nodes. It is safe for concurrent use.
@@ -193,7 +197,7 @@ func memberlistConfig(cfg *Config, writer *logWriter) (*memberlist.Config, error
 	conf.AwarenessMaxMultiplier = maxAwareness
 	conf.DeadNodeReclaimTime = reclaimAfter
 	conf.TCPTimeout = streamTimeout
-	conf.Transport = cfg.transport
+	conf.Transport = cfg.Transport
 	conf.Logger = log.New(writer, "", 0)
 	return conf, nil
 }

@@ -157,7 +157,7 @@ func startMemberWithLog(
 		Key:         bytes.Repeat([]byte{network.key}, 32),
 		Bind:        "127.0.0.1:7442",
 		PeerAddress: transport.addr.String(),
-		transport:   transport,
+		Transport:   transport,
 		Logger:      log,
 		Seeds:       seeds,
 		Find:        func(_ context.Context, peers []string) []string { return peers },
@@ -462,7 +462,7 @@ func TestCloseWithUnreachableSeeds(t *testing.T) {
 			Incarnation: 1,
 			Cluster:     "c",
 			Bind:        "127.0.0.1:7442",
-			transport:   blackHoleTransport{newFakeNetwork(t).newTransport()},
+			Transport:   blackHoleTransport{newFakeNetwork(t).newTransport()},
 			Seeds:       seeds,
 			Find:        func(_ context.Context, peers []string) []string { return peers },
 		})

@@ -1,7 +1,7 @@
 // Command overlay writes copies of the sources with failpoints injected, and an overlay.json for
 // the go command's -overlay flag. Run it from the repository root:
 //
-//	go run ./internal/check/failpoint/overlay [-hollow | -next] OUTPUT_DIR
+//	go run ./internal/check/failpoint/overlay [-hollow | -next | -simulation] OUTPUT_DIR
 package main
 
 import (
@@ -11,6 +11,7 @@ import (
 	"log"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 )
 
@@ -18,9 +19,10 @@ func main() {
 	log.SetFlags(0)
 	hollow := flag.Bool("hollow", false, "inject no failpoints, but remove the handling of page bytes")
 	next := flag.Bool("next", false, "imitate the next release, with new commands and formats")
+	simulation := flag.Bool("simulation", false, "also make Go's runtime deterministic, and let file I/O fail")
 	flag.Parse()
 	if flag.NArg() != 1 {
-		log.Fatal("usage: overlay [-hollow | -next] OUTPUT_DIR")
+		log.Fatal("usage: overlay [-hollow | -next | -simulation] OUTPUT_DIR")
 	}
 
 	selected := patches
@@ -30,10 +32,16 @@ func main() {
 	if *next {
 		selected = nextPatches
 	}
+	if *simulation {
+		selected = slices.Concat(patches, simulationPatches)
+	}
 
 	sources, err := applyPatches(".", selected)
 	if err == nil && *next {
 		sources["proto/kvtier/v1/directory.pb.go"], err = generateNextCommands()
+	}
+	if err == nil && *simulation {
+		err = addGoSources(sources)
 	}
 	if err != nil {
 		log.Fatal(err)

@@ -1,0 +1,164 @@
+package main
+
+import (
+	"fmt"
+	"go/version"
+	"os/exec"
+	"path/filepath"
+	"strings"
+)
+
+// knownGo is the release of Go, with any patch version, whose sources goPatches were written for. Anchors that still
+// match in another release prove nothing, because it may have new sources of randomness.
+const knownGo = "go1.26"
+
+// goPatches make a synctest bubble a function of runtime.simulationState. They assume one processor, and no garbage
+// collection except where the simulation asks for it. Their paths are relative to GOROOT/src.
+var goPatches = []patch{
+	{
+		// Fake time advances while a goroutine waits for a mutex, whose holder may be sleeping, or for a client of a
+		// Unix socket, which never comes.
+		file:   "runtime/runtime2.go",
+		anchor: "waitReasonSynctestSelect:        true,",
+		replacement: `$0 waitReasonIOWait: true,
+			waitReasonSyncMutexLock: true, waitReasonSyncRWMutexRLock: true, waitReasonSyncRWMutexLock: true,`,
+	},
+	{
+		// A mutex decides by fake time whether its waiters are starving.
+		file:        "runtime/sema.go",
+		anchor:      "func internal_sync_nanotime() int64 {",
+		replacement: "$0 if bubble := getg().bubble; bubble != nil { return bubble.now }",
+	},
+	{
+		// The keys of the hash functions are the same in each process.
+		file:        "runtime/rand.go",
+		anchor:      "globalRand.state.Init(*seed)",
+		replacement: "clear(seed[:]); $0",
+	},
+	{
+		// simulationRand is SplitMix64 (Steele, Lea and Flood, 2014).
+		file:   "runtime/rand.go",
+		anchor: "var readRandomFailed bool",
+		replacement: `$0
+
+//go:linkname simulationState
+var simulationState uint64
+
+//go:nosplit
+func simulationRand() uint64 {
+	simulationState += 0x9e3779b97f4a7c15
+	x := (simulationState ^ simulationState>>30) * 0xbf58476d1ce4e5b9
+	x = (x ^ x>>27) * 0x94d049bb133111eb
+	return x ^ x>>31
+}`,
+	},
+	{
+		// Maps and math/rand follow the seed. The runtime holds a lock when it draws a number for a new thread, which
+		// happens at no reproducible moment.
+		file:        "runtime/rand.go",
+		anchor:      "func rand() uint64 {",
+		replacement: "$0 if gp := getg(); gp.bubble != nil && gp.m.locks == 0 { return simulationRand() }",
+	},
+	{
+		// The seed chooses among the ready cases of a select.
+		file:        "runtime/select.go",
+		anchor:      "j := cheaprandn(uint32(norder + 1))",
+		replacement: "$0; if gp.bubble != nil { j = uint32(simulationRand()) % uint32(norder+1) }",
+	},
+	{
+		// The seed orders the timers that fire at the same fake time.
+		file:        "runtime/time.go",
+		anchor:      "t.rand = cheaprand()",
+		replacement: "t.rand = uint32(simulationRand())",
+	},
+	{
+		// The seed decides whether a woken goroutine runs next or last.
+		file:        "runtime/proc.go",
+		anchor:      "randomizeScheduler && next && randn(2) == 0",
+		replacement: "simulationState != 0 && next && (gp.bubble == nil || simulationRand()&1 == 0)",
+	},
+	{
+		// No goroutine is preempted, not even in a system call.
+		file:        "runtime/proc.go",
+		anchor:      "func retake(now int64) uint32 {",
+		replacement: "$0 if simulationState != 0 { return 0 }",
+	},
+	{
+		// The global run queue gets no periodic turn, because the runtime's own goroutines advance that period too.
+		file:        "runtime/proc.go",
+		anchor:      "pp.schedtick%61 == 0",
+		replacement: "simulationState == 0 && $0",
+	},
+
+	// Addresses differ between runs, so keys that may contain one all get the same hash. Their order in a map then
+	// depends only on the operations. Splitting a table cannot separate such keys, so tables get their largest size.
+	{"internal/abi/map.go", "Hasher    func(", "KeyHasher func("},
+	{"reflect/map.go", "mt.Hasher =", "mt.KeyHasher ="},
+	{"internal/runtime/maps/table.go", "const maxTableCapacity = 1024", "const maxTableCapacity = 8192"},
+	{
+		file:   "internal/abi/map.go",
+		anchor: "func (mt *MapType) NeedKeyUpdate() bool {",
+		replacement: `func (mt *MapType) Hasher(key unsafe.Pointer, seed uintptr) uintptr {
+				hasAddress := mt.Key.Pointers() && mt.Key.TFlag&TFlagRegularMemory != 0
+				if hasAddress || mt.Key.Kind() == Interface { return seed }
+				return mt.KeyHasher(key, seed)
+			}
+			$0`,
+	},
+
+	// The simulation may delay or fail each fsync, such as those of Raft's log.
+	{
+		file:   "os/file_unix.go",
+		anchor: "const _UTIME_OMIT = unix.UTIME_OMIT",
+		replacement: `$0
+
+//go:linkname SimulateIO
+var SimulateIO = func(path string) error { return nil }`,
+	},
+	{
+		file:        "os/file_posix.go",
+		anchor:      "if e := f.pfd.Fsync(); e != nil {",
+		replacement: `if e := SimulateIO(f.name); e != nil { return f.wrapErr("sync", e) }; $0`,
+	},
+}
+
+// simulationPatches let the simulation delay or fail the reads and writes of pages, underneath the real disk driver.
+var simulationPatches = []patch{
+	{
+		file:        "tier/nvme/disk.go",
+		anchor:      "transfer(readOrWrite vectoredIO, vec [][]byte, offset int64) error {",
+		replacement: "$0 if err := os.SimulateIO(f.os.Name()); err != nil { return err }",
+	},
+}
+
+// addGoSources applies goPatches to the go command's standard library, and adds the results to sources under their
+// absolute paths.
+func addGoSources(sources map[string]string) error {
+	output, err := exec.Command("go", "env", "GOVERSION", "GOROOT").Output()
+	if err != nil {
+		return fmt.Errorf("find Go's sources: %w", err)
+	}
+	release, root, _ := strings.Cut(strings.TrimSpace(string(output)), "\n")
+	if err := checkGoRelease(release); err != nil {
+		return err
+	}
+
+	patched, err := applyPatches(filepath.Join(root, "src"), goPatches)
+	if err != nil {
+		return fmt.Errorf("patch %s for the simulation: %w", release, err)
+	}
+	for file, source := range patched {
+		sources[filepath.Join(root, "src", file)] = source
+	}
+	return nil
+}
+
+// checkGoRelease fails unless release, such as "go1.26.8 X:nodwarf5", is a version of knownGo.
+func checkGoRelease(release string) error {
+	name, _, _ := strings.Cut(release, " ")
+	if version.Lang(name) != knownGo {
+		return fmt.Errorf("the simulation patches the runtime of %s, but this is %s; use that release, "+
+			`or follow "Upgrade Go" in docs/design/simulation.md`, knownGo, release)
+	}
+	return nil
+}

@@ -1,0 +1,565 @@
+//go:build simulation
+
+package simulation
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+)
+
+// There are three kinds of checks: of an operation's result, of invariants, and of the healed cluster.
+
+// All of these are fake time, so a slow machine cannot fail a check.
+const (
+	// recoveryTime is how long a repaired fault may still have effects, such as a peer that counts as unreachable.
+	recoveryTime = 20 * time.Second
+	// maxTimeToCommit is how long a connected majority may fail to commit.
+	maxTimeToCommit = 20 * time.Second
+	// maxDrainTime outlasts all faults.
+	maxDrainTime = 6 * time.Minute
+	// clockPrecision covers the whole seconds in which nodes keep ages and lifetimes.
+	clockPrecision = 3 * time.Second
+)
+
+// Results of operations.
+
+// load describes a fetch as it began.
+type load struct {
+	at           *process
+	prompt       *prompt
+	began        time.Time
+	appliedPurge uint64
+}
+
+// checkLoad: a running node answers in time, and a hit has the right bytes, neither purged nor too old.
+func (w *world) checkLoad(l load, lease *client.Lease, err error) {
+	isLate := time.Since(l.began) > loadTimeout+time.Second && !w.isSlow
+	if l.at.isServing() && (err != nil || isLate) {
+		w.fail("load-fails", "%s at %s, after %v: %v", l.prompt, l.at, time.Since(l.began), err)
+	}
+	if err != nil || lease.UsableBlocks == 0 {
+		return
+	}
+
+	q, ns := l.prompt, l.prompt.ns
+	if idle := l.began.Sub(q.lastUse); ns.Tenant == agedTenant && q.users == 1 && idle > maxAge+clockPrecision {
+		w.fail("max-age", "%s serves %s, which was idle for %v", l.at, q, idle)
+	}
+	for row, hash := range q.hashes(lease.UsableBlocks) {
+		for _, part := range ns.Layout.NeededParts(lease.UsableBlocks, row, lease.Parts).All() {
+			view, exists := lease.Page(row, part)
+			if !exists || !bytes.Equal(view.Bytes(), ns.page(hash, part, writeTime(view.Bytes()))) {
+				w.fail("wrong-page", "%s serves block %d, part %d of %s", l.at, row, part, q)
+			}
+			w.checkNotPurged(l, writeTime(view.Bytes()))
+			view.Close()
+		}
+	}
+	w.count(fmt.Sprint("hit from ", slices.Max(lease.Tiers)), nil)
+}
+
+// checkNotPurged: a purge is final on a node that has applied it, and on every node once it is reported as done.
+func (w *world) checkNotPurged(l load, written time.Time) {
+	for _, p := range w.purges {
+		// A page that was still on its way to the node counts as written after the purge.
+		isCovered := p.tenant == l.prompt.ns.Tenant && written.Add(maxStall).Before(p.began)
+		isApplied := p.generation != 0 && l.appliedPurge >= p.generation
+		isDone := !p.done.IsZero() && p.done.Before(l.began)
+		if isCovered && (isApplied || isDone) {
+			w.fail("purge", "%s serves a page of %s from %v, despite purge %d",
+				l.at, l.prompt, written.Sub(w.began), p.generation)
+		}
+	}
+}
+
+// checkSaveIsReadable: a save hits right afterwards, also if the node has skipped it because a peer has the blocks.
+func (w *world) checkSaveIsReadable(p *process, q *prompt, blocks int, began time.Time) {
+	err := p.load(q, blocks)
+	hasChanged := q.isDisposable || q.blocks != blocks || w.mayBePurged(q.ns, began)
+	if err == nil || hasChanged || !p.isServing() {
+		return
+	}
+	causes := slices.Concat(w.history.around(began).outages(),
+		w.history.around(began).with(failsDisk, failsBucket), w.history.with(damagesDisk))
+	if len(causes) == 0 {
+		w.fail("save-unreadable", "%v", err)
+	}
+	w.excuse("unreadable save", causes)
+}
+
+// checkOwner: each epoch of a session has one owner, and no former owner appends.
+func (w *world) checkOwner(s *session, p *process, epoch uint64) {
+	if epoch < s.epoch || (epoch == s.epoch && p.machine != s.owner) {
+		w.fail("two-owners", "%s appends to %s in epoch %d, after %s in epoch %d", p, s.name, epoch, s.owner, s.epoch)
+	}
+}
+
+// checkSessionLength: a session keeps its acknowledged hashes, unless faults have hit both copies.
+func (w *world) checkSessionLength(s *session, blocks int) {
+	acknowledged := s.prompt.blocks
+	s.prompt.blocks = min(blocks, acknowledged)
+	if blocks >= acknowledged || w.mayBePurged(s.prompt.ns, s.appended) {
+		return
+	}
+
+	outages := w.history.around(s.appended).outages()
+	hasOwnerFailed := len(outages.on(slices.Collect(maps.Keys(s.owners))...)) > 0
+	mayLackCopy := len(outages) > 1 || s.lackedBackup
+	if !hasOwnerFailed || !mayLackCopy {
+		w.fail("session-lost", "%s has %d of %d blocks; faults: %v", s.name, blocks, acknowledged, outages)
+	}
+	w.excuse("loss of a session's hashes", outages)
+}
+
+// mustRefuseGrants reports whether the node is drained and can know it.
+func (p *process) mustRefuseGrants() bool { return p.isDrained && p.inside.Cluster.Node() != nil }
+
+// checkDrainEnded: a drain ends. It fails only for a fault, another drain, its deadline, or grants that fit nowhere.
+func (w *world) checkDrainEnded(m *machine, began time.Time, status *kvtierv1.PlanStatus) {
+	if time.Since(began) >= maxDrainTime {
+		w.fail("drain-hangs", "%s: %s", m, status.GetLive().GetActivity())
+	}
+	record := status.GetRecord()
+	if record.GetState() != kvtierv1.PlanState_PLAN_STATE_FAILED {
+		return
+	}
+
+	causes := slices.Concat(w.history.around(began).injected(), w.history.with(damagesDisk))
+	hasLeftGrants := slices.ContainsFunc(record.GetLeft(),
+		func(left *kvtierv1.LeftBlocks) bool { return left.GetCause() == kvtierv1.LeftCause_LEFT_CAUSE_GRANT })
+	switch {
+	case len(causes) > 0:
+		w.excuse("failed drain", causes)
+	case !hasLeftGrants:
+		w.fail("drain-fails", "%s: %s", m, record.GetReason())
+	}
+}
+
+// checkQuorumAfterStop: the cluster commits without a node whose drain has just succeeded. The drain had to allow for
+// the nodes that were down before it began, so those are no excuse.
+func (w *world) checkQuorumAfterStop(m *machine, drainBegan time.Time) {
+	for deadline := time.Now().Add(maxTimeToCommit); time.Now().Before(deadline); time.Sleep(pollInterval) {
+		causes := w.history.since(drainBegan).outages().where(func(in *incident) bool {
+			return in.began.After(drainBegan) || in.effect != stopsNode
+		})
+		if len(causes) > 0 || slices.ContainsFunc(w.serving(), (*process).commits) {
+			return
+		}
+	}
+	w.fail("unsafe-stop", "no quorum after the drain and stop of %s", m)
+}
+
+// commits reports whether the node gets an entry committed.
+func (p *process) commits() bool {
+	node := p.inside.Cluster.Node()
+	return node != nil && node.Directory().Barrier(p.w.within(2*time.Second)) == nil
+}
+
+// checkExit: a server exits only when it is told to, and cleanly unless its disks fail.
+func (w *world) checkExit(p *process, err error) {
+	hasBadDisk := len(w.history.around(time.Now()).with(failsDisk, stallsLog).on(p.machine)) > 0
+	if p.phase == phaseServing || (p.phase == phaseStopping && err != nil && !hasBadDisk) {
+		w.fail("exit", "%s: %v", p, err)
+	}
+}
+
+// Invariants.
+
+func (w *world) checkInvariants() {
+	go w.checkMajorityCommits()
+	for range time.Tick(time.Second) {
+		w.observe()
+		w.checkQuotas()
+		w.checkVoterCount()
+	}
+}
+
+// observe notes where the grants and sessions are, so that a fault is blamed only for what was on its victim.
+func (w *world) observe() {
+	w.grants = slices.DeleteFunc(slices.Clone(w.grants), func(g *grant) bool { return g.isReleased })
+	for _, g := range w.grants {
+		w.checkGrant(g)
+	}
+	for _, s := range w.sessions {
+		for _, p := range w.serving() {
+			if record := p.sessionRecord(s); p.isOwner(record) {
+				s.owners[p.machine] = true
+				s.lackedBackup = s.lackedBackup || len(record.GetBackup()) == 0
+			}
+		}
+	}
+}
+
+// sessionRecord returns the session in the node's replica of the directory, or nil.
+func (p *process) sessionRecord(s *session) (record *dirstate.Session) {
+	if node := p.inside.Cluster.Node(); node != nil {
+		node.Directory().Read(func(state *dirstate.State) { record, _ = state.Session(s.prompt.ns.Tenant + "/" + s.name) })
+	}
+	return record
+}
+
+func (p *process) isOwner(record *dirstate.Session) bool {
+	return record != nil && bytes.Equal(record.GetOwner(), p.inside.NodeID[:])
+}
+
+// checkGrant: until a grant ends, nodes that have granted its pages hold them, or the bucket does.
+func (w *world) checkGrant(g *grant) {
+	ns := g.prompt.ns
+	formerHolders := slices.Collect(maps.Keys(g.held))
+	for _, p := range w.serving() {
+		p.observeGrant(g)
+	}
+	if g.isReleased || time.Now().After(g.until) || w.mayBePurged(ns, g.from) {
+		g.isReleased = true
+		return
+	}
+
+	usable := ns.usablePrefix(len(g.hashes), append(slices.Collect(maps.Values(g.held)), g.inBucket))
+	if usable == len(g.hashes) {
+		return
+	}
+	causes := w.diskFaults(g.from).on(formerHolders...)
+	if len(causes) == 0 {
+		w.fail("grant-lost", "%s has %d of %d blocks; it was on %v", g.prompt, usable, len(g.hashes), formerHolders)
+	}
+	g.isReleased = true
+	w.excuse("loss of a grant", causes)
+}
+
+// diskFaults returns the faults that may have cost pages since the given time.
+func (w *world) diskFaults(since time.Time) history {
+	return slices.Concat(w.history.around(since).with(failsDisk), w.history.with(damagesDisk))
+}
+
+// usablePrefix returns the length of the hit that the union of several holders' pages allows.
+func (ns *namespace) usablePrefix(blocks int, holders [][]paging.PartSet) int {
+	return ns.Layout.UsablePrefix(0, blocks, ns.Layout.AllParts(), func(block int) (parts paging.PartSet) {
+		for _, held := range holders {
+			parts = parts.Union(held[block])
+		}
+		return parts
+	})
+}
+
+// storedParts returns the pages that the node has of each block.
+func (p *process) storedParts(ns *namespace, hashes []paging.BlockHash) []paging.PartSet {
+	stored, _, err := p.inside.Hierarchy.StoredParts(ns.id, hashes, ns.Layout.AllParts())
+	if err != nil { // the node does not know the namespace, or has stopped
+		return make([]paging.PartSet, len(hashes))
+	}
+	return stored
+}
+
+func (p *process) observeGrant(g *grant) {
+	ns, tiers := g.prompt.ns, p.inside.Hierarchy
+	if tiers.Recovering() {
+		return
+	}
+	if store := p.inside.ObjectStore; store != nil {
+		store.Locate(ns.id, g.hashes, g.inBucket)
+	}
+
+	granted := tiers.Grants(ns.id, g.hashes)
+	if len(granted) == 0 {
+		delete(g.held, p.machine)
+		return
+	}
+	stored := p.storedParts(ns, g.hashes)
+	held := make([]paging.PartSet, len(g.hashes))
+	for _, block := range granted {
+		i := slices.Index(g.hashes, block.Hash)
+		held[i] = stored[i]
+	}
+	g.held[p.machine] = held
+}
+
+// excuseGrants releases the grants that the victim holds now, if the fault may break them.
+func (w *world) excuseGrants(in *incident, mayBreak func(*grant) bool) {
+	for _, g := range w.grants {
+		if g.held[in.victim] != nil && !g.isReleased && mayBreak(g) {
+			g.isReleased = true
+			w.excuse("loss of a grant", fmt.Sprint(g.prompt, " by ", in))
+		}
+	}
+}
+
+// checkQuotas: no tenant exceeds its quota, and a RAM-only tenant has nothing on a disk or in the bucket.
+func (w *world) checkQuotas() {
+	for _, p := range w.serving() {
+		for _, used := range p.inside.Hierarchy.Tenants() {
+			if used.Tenant == ramOnlyTenant && used.DiskBytes > 0 {
+				w.fail("ram-only", "%s has %d bytes on its disk", p, used.DiskBytes)
+			}
+			if used.RAMBytes > used.Quota.RAMBytes || used.DiskBytes > used.Quota.DiskBytes {
+				w.fail("quota", "%s: %+v", p, used)
+			}
+		}
+	}
+	for _, g := range w.grants {
+		isUploaded := slices.ContainsFunc(g.inBucket, func(parts paging.PartSet) bool { return !parts.IsEmpty() })
+		if g.prompt.ns.Tenant == ramOnlyTenant && isUploaded {
+			w.fail("ram-only", "%s is in the bucket", g.prompt)
+		}
+	}
+}
+
+// checkVoterCount: draining and restarting one node at a time never leaves a single voter.
+func (w *world) checkVoterCount() {
+	isDisturbed := len(w.history.outages()) > 0
+	drained := map[*machine]bool{}
+	for _, in := range w.history.around(time.Now()).with(drainsNode) {
+		drained[in.victim] = true
+	}
+	if isDisturbed || len(drained) > 1 || len(w.members()) < 3 {
+		return
+	}
+	for _, p := range w.serving() {
+		if p.isLeader() && len(p.voters()) == 1 {
+			w.fail("voters", "%s is the only voter", p)
+		}
+	}
+}
+
+// checkMajorityCommits: a majority of the voters that stays connected commits, whatever happens to the other nodes.
+func (w *world) checkMajorityCommits() {
+	var group []*process
+	var waitingSince time.Time
+	for range time.Tick(2 * time.Second) {
+		isUndisturbed := len(w.history.outages().where(func(in *incident) bool {
+			return in.began.After(waitingSince)
+		}).on(machinesOf(group)...)) == 0
+		if !isUndisturbed || !w.isConnectedMajority(group) {
+			group, waitingSince = w.findConnectedMajority(), time.Now()
+		}
+		if group == nil {
+			continue
+		}
+		if time.Since(waitingSince) > maxTimeToCommit {
+			w.fail("no-commit", "%v have been a connected majority for %v", group, time.Since(waitingSince))
+		}
+
+		if hasCommitted := slices.ContainsFunc(group, (*process).commits); hasCommitted {
+			waitingSince = time.Now()
+			if len(w.history.since(waitingSince).outages()) > 0 {
+				w.count("commit during a fault", nil)
+			}
+		}
+	}
+}
+
+func machinesOf(group []*process) (machines []*machine) {
+	for _, p := range group {
+		machines = append(machines, p.machine)
+	}
+	return machines
+}
+
+func (w *world) findConnectedMajority() []*process {
+	serving := w.serving()
+	for subset := 1<<len(serving) - 1; subset > 0; subset-- {
+		var group []*process
+		for i, p := range serving {
+			if subset&(1<<i) != 0 {
+				group = append(group, p)
+			}
+		}
+		if w.isConnectedMajority(group) {
+			return group
+		}
+	}
+	return nil
+}
+
+// isConnectedMajority requires a majority in each member's configuration, because they differ while voters change.
+func (w *world) isConnectedMajority(group []*process) bool {
+	nodes := map[ids.NodeID]bool{}
+	for _, p := range group {
+		isCutOff := slices.ContainsFunc(group, func(other *process) bool { return !w.network.Connected(p.index, other.index) })
+		if isCutOff || !p.isServing() || p.logHangs > 0 {
+			return false
+		}
+		nodes[p.inside.NodeID] = true
+	}
+	return len(group) > 0 && !slices.ContainsFunc(group, func(p *process) bool { return !isMajority(nodes, p.voters()) })
+}
+
+// The healed cluster.
+
+// checkHealed runs after the last repair. Each check must pass eventually, without an operator's help.
+func (w *world) checkHealed() {
+	w.logf("all faults are repaired")
+	w.isSlow = false
+	for _, m := range w.members() {
+		w.await("ready", m.checkReady)
+	}
+	w.await("plans-end", w.checkNoPlans)
+	for _, s := range w.sessions {
+		w.await("session-stuck", func() error { return w.appendTo(s) })
+		w.await("session-hashes", func() error { return w.checkHashes(s) })
+		w.await("mirror", func() error { return w.checkMirror(s) })
+	}
+	w.await("health", w.checkHealthy)
+	for _, g := range w.grants {
+		w.await("grant-misses", func() error { return w.checkGrantHits(g) })
+	}
+	for range 4 {
+		p, q := w.anyProcess(), w.knownPrompt()
+		w.await("peer-misses", func() error { return w.checkHitsWhatPeersHold(p, q) })
+	}
+	w.await("ping-pong", w.checkPagesRest)
+	for _, p := range w.serving() {
+		w.await("claims", p.checkClaims)
+		w.await("leak", p.checkNothingPinned)
+	}
+}
+
+func (m *machine) checkReady() error {
+	if !m.process.isServing() {
+		return fmt.Errorf("%s is down", m)
+	}
+	if reason := m.process.inside.NotReady(); reason != "" {
+		return fmt.Errorf("%s: %s", m, reason)
+	}
+	return nil
+}
+
+func (w *world) checkHealthy() error {
+	health, err := w.anyProcess().admin.Health(w.ctx)
+	if err != nil {
+		return err
+	}
+
+	// Reports of past losses stay for a while. checkGrant decides whether the losses were allowed.
+	problems := slices.DeleteFunc(health.GetProblems(), func(problem string) bool {
+		return len(w.history.injected()) > 0 && strings.Contains(problem, "grant")
+	})
+	if len(problems) > 0 {
+		return errors.New(strings.Join(problems, "; "))
+	}
+	if members := len(w.members()); int(health.GetReadyNodes()) != members || (members >= 3 && health.GetFailureTolerance() == 0) {
+		return fmt.Errorf("with %d members: %v", members, health)
+	}
+	return nil
+}
+
+func (w *world) checkNoPlans() error {
+	plans, err := w.anyProcess().admin.Plans(w.ctx)
+	if len(plans) > 0 {
+		return fmt.Errorf("still running: %v", plans)
+	}
+	return err
+}
+
+// checkHashes: all nodes agree on the session's owner and hashes.
+func (w *world) checkHashes(s *session) error {
+	q := s.prompt
+	owners := map[string]bool{}
+	for _, p := range w.serving() {
+		request := &kvtierv1.GetSessionRequest{Session: s.name, Tenant: q.ns.Tenant, ToBlock: uint64(q.blocks)}
+		answer, err := p.inside.Sessions.Get(w.within(sessionTimeout), request)
+		if err != nil {
+			return err
+		}
+		owners[answer.GetSession().GetOwnerName()] = true
+		if len(owners) > 1 || !bytes.Equal(answer.GetBlockHashes(), paging.PackHashes(q.hashes(q.blocks))) {
+			return fmt.Errorf("%s reports other hashes or another owner: %v", p, answer.GetSession())
+		}
+	}
+	return nil
+}
+
+// checkMirror: two nodes can resume a mirrored session, or it reports a lag.
+func (w *world) checkMirror(s *session) error {
+	if !s.isMirrored || len(w.members()) == 1 {
+		return nil
+	}
+	q := s.prompt
+	hashes := q.hashes(q.blocks)
+	copies := make([]int, q.blocks)
+	for _, p := range w.serving() {
+		for i, stored := range p.storedParts(q.ns, hashes) {
+			if stored.Contains(q.ns.Layout.NeededParts(q.blocks, i, q.ns.Layout.AllParts())) {
+				copies[i]++
+			}
+		}
+	}
+	if slices.Min(copies) >= 2 {
+		w.count("mirror with two holders", nil)
+		return nil
+	}
+
+	answer, err := w.anyProcess().admin.Session(w.ctx, q.ns.Tenant, s.name)
+	if err != nil {
+		return err
+	}
+	// A lag is final only if a block is on no node any more.
+	if answer.GetSession().GetMirrorLagBlocks() == 0 || slices.Min(copies) > 0 {
+		return fmt.Errorf("%s (%s) has %v copies of its blocks, and a lag of %d", s.name, q, copies, answer.GetSession().GetMirrorLagBlocks())
+	}
+	w.count("mirror that reports lost blocks", nil)
+	return nil
+}
+
+// checkGrantHits: a granted prompt hits on any node.
+func (w *world) checkGrantHits(g *grant) error {
+	if g.isReleased {
+		return nil
+	}
+	return w.anyProcess().load(g.prompt, len(g.hashes))
+}
+
+// checkHitsWhatPeersHold: a node hits the longest prefix that the nodes in service hold together.
+func (w *world) checkHitsWhatPeersHold(p *process, q *prompt) error {
+	var holders [][]paging.PartSet
+	for _, holder := range w.serving() {
+		holders = append(holders, holder.storedParts(q.ns, q.hashes(q.blocks)))
+	}
+	if usable := q.ns.usablePrefix(q.blocks, holders); usable > 0 {
+		return p.load(q, usable)
+	}
+	return nil
+}
+
+// checkPagesRest: full nodes do not keep passing blocks to each other.
+func (w *world) checkPagesRest() error {
+	received := func() (pages int64) {
+		for _, p := range w.serving() {
+			pages += p.inside.Hierarchy.Metrics().RemotePages
+		}
+		return pages
+	}
+	before := received()
+	time.Sleep(3 * time.Second)
+	if moved := received() - before; moved > 0 {
+		return fmt.Errorf("%d pages have moved in an idle cluster", moved)
+	}
+	return nil
+}
+
+// checkClaims: the directory lists what the node holds.
+func (p *process) checkClaims() error {
+	found, err := p.admin.Verify(p.w.ctx, nil, admin.VerifyOptions{}, func(admin.Verification) {})
+	if found.Discrepancies() > 0 {
+		return fmt.Errorf("%s: %+v", p, found)
+	}
+	return err
+}
+
+func (p *process) checkNothingPinned() error {
+	if counts := p.inside.Hierarchy.Metrics(); counts.PinnedSets+counts.Reservations > 0 {
+		return fmt.Errorf("%s has %d pinned sets and %d reservations", p, counts.PinnedSets, counts.Reservations)
+	}
+	return nil
+}

@@ -1,0 +1,334 @@
+//go:build simulation
+
+package simulation
+
+import (
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/objectstore/bucket"
+)
+
+// A fault breaks something on or around a machine for a while.
+type fault struct {
+	name   string
+	effect effect
+	// begin breaks it, and returns the repair. It returns nil, without blocking, if the fault does not apply.
+	begin func(w *world, in *incident) (repair func())
+}
+
+// effect says what a fault may explain. Checks excuse a loss by effect and machine, never by a fault's name.
+type effect int
+
+const (
+	stopsNode    effect = iota // its RAM is lost, and it answers nobody
+	cutsLinks                  // messages between some machines are lost
+	delaysLinks                // they are late, or a connection breaks
+	stallsLog                  // the node cannot take part in Raft
+	failsDisk                  // its cache disk cannot be used
+	damagesDisk                // pages on that disk are lost, whenever they are next read
+	failsBucket                // the bucket cannot be used
+	skewsClock                 // the node's wall clock is wrong
+	drainsNode                 // not a fault: an operator keeps it out of service, and may stop it
+)
+
+var (
+	terminateFault = fault{"terminate", stopsNode, terminateNode}
+	killFault      = fault{"kill", stopsNode, killNode}
+	wipeFault      = fault{"wipe", stopsNode, wipeNode}
+	isolateFault   = fault{"isolate", cutsLinks, isolateNode}
+)
+
+var faults = []fault{
+	terminateFault,
+	killFault,
+	wipeFault,
+	isolateFault,
+	{"partition", cutsLinks, partitionCluster},
+	{"cut-link", cutsLinks, cutLink},
+	{"delay-link", delaysLinks, delayLink},
+	{"reset-connections", delaysLinks, resetConnections},
+	{"hang-log", stallsLog, hangLog},
+	{"hang-disk", failsDisk, hangDisk},
+	{"fail-disk", failsDisk, failDisk},
+	{"corrupt-disk", damagesDisk, corruptDisk},
+	{"fail-bucket", failsBucket, failBucket},
+	{"skew-clock", skewsClock, skewClock},
+}
+
+// incident is one occurrence of a fault or a drain.
+type incident struct {
+	name         string
+	effect       effect
+	victim       *machine
+	others       []*machine // the other machines that it affects directly
+	began, ended time.Time  // ended is zero while it lasts
+}
+
+func (in *incident) String() string { return fmt.Sprint(in.name, " ", in.victim, " ", in.others) }
+
+// history is a list of incidents, whose methods select from it.
+type history []*incident
+
+func (h history) where(keep func(*incident) bool) history {
+	return slices.DeleteFunc(slices.Clone(h), func(in *incident) bool { return !keep(in) })
+}
+
+func (h history) since(t time.Time) history {
+	return h.where(func(in *incident) bool { return in.ended.IsZero() || in.ended.After(t) })
+}
+
+// around also selects the incidents from which the cluster may still have been recovering at t.
+func (h history) around(t time.Time) history { return h.since(t.Add(-recoveryTime)) }
+
+func (h history) with(effects ...effect) history {
+	return h.where(func(in *incident) bool { return slices.Contains(effects, in.effect) })
+}
+
+func (h history) on(machines ...*machine) history {
+	isListed := func(m *machine) bool { return slices.Contains(machines, m) }
+	return h.where(func(in *incident) bool { return isListed(in.victim) || slices.ContainsFunc(in.others, isListed) })
+}
+
+func (h history) injected() history {
+	return h.where(func(in *incident) bool { return in.effect != drainsNode })
+}
+
+// outages selects the faults that can keep a node from its peers.
+func (h history) outages() history { return h.with(stopsNode, cutsLinks, delaysLinks, stallsLog) }
+
+func (w *world) beginIncident(name string, e effect, victim *machine) *incident {
+	in := &incident{name: name, effect: e, victim: victim, began: time.Now()}
+	w.history = append(w.history, in)
+	return in
+}
+
+// inject begins a fault, and returns its repair, or nil if it does not apply.
+func (w *world) inject(f fault, victim *machine) (repair func()) {
+	w.observe()
+	in := w.beginIncident(f.name, f.effect, victim)
+	undo := f.begin(w, in)
+	if undo == nil {
+		w.history = w.history.where(func(other *incident) bool { return other != in })
+		return nil
+	}
+
+	w.logf("fault %s", in)
+	w.count("fault "+f.name, nil)
+	return func() {
+		undo()
+		in.ended = time.Now()
+		w.logf("repaired %s", in)
+	}
+}
+
+// injectRandom injects a fault and repairs it. It prefers the nodes that have the most to do.
+func (w *world) injectRandom(f fault) {
+	victims := w.members()
+	for _, p := range w.serving() {
+		if p.isLeader() || p.hasOperator {
+			victims = append(victims, p.machine)
+		}
+	}
+	if repair := w.inject(f, pick(victims...)); repair != nil {
+		pause(pick(time.Second, time.Second, 5*time.Second, 5*time.Second, 40*time.Second))
+		repair()
+	}
+}
+
+func (p *process) isLeader() bool {
+	node := p.inside.Cluster.Node()
+	return node != nil && node.Directory().Status().Role == "leader"
+}
+
+func terminateNode(w *world, in *incident) func() {
+	p := in.victim.process
+	if !p.isServing() {
+		return nil
+	}
+	// A clean shutdown flushes to the disk. Grants that the node accepts from now on have no excuse.
+	w.excuseGrants(in, func(g *grant) bool { return p.disk == 0 || g.prompt.ns.Tenant == ramOnlyTenant })
+	p.terminate()
+	return p.start
+}
+
+func killNode(w *world, in *incident) func() {
+	p := in.victim.process
+	if !p.isServing() {
+		return nil
+	}
+	w.excuseGrants(in, func(*grant) bool { return true })
+	p.kill()
+	return p.start
+}
+
+func wipeNode(w *world, in *incident) func() {
+	p := in.victim.process
+	if !p.isServing() || !w.canLose(p) {
+		return nil
+	}
+	w.excuseGrants(in, func(*grant) bool { return true })
+	p.wipe()
+	return p.start
+}
+
+// canLose reports whether most voters would still have their disks without the victim's, in every node's
+// configuration. Otherwise only "cluster recover" would help.
+func (w *world) canLose(victim *process) bool {
+	survives := map[ids.NodeID]bool{}
+	var configurations [][]ids.NodeID
+	for _, m := range w.members() {
+		if p := m.process; p != nil && !p.isWiped {
+			survives[p.inside.NodeID] = p != victim
+			configurations = append(configurations, p.voters())
+		}
+	}
+	return !slices.ContainsFunc(configurations, func(voters []ids.NodeID) bool { return !isMajority(survives, voters) })
+}
+
+func isMajority(group map[ids.NodeID]bool, voters []ids.NodeID) bool {
+	present := 0
+	for _, id := range voters {
+		if group[id] {
+			present++
+		}
+	}
+	return 2*present > len(voters)
+}
+
+// cutOff cuts the links between a group and all other machines, including future ones.
+func (w *world) cutOff(group ...*machine) (repair func()) {
+	var links []link
+	for outside := range maxMachines {
+		if slices.ContainsFunc(group, func(m *machine) bool { return m.index == outside }) {
+			continue
+		}
+		for _, m := range group {
+			links = append(links, link{m.index, outside}, link{outside, m.index})
+		}
+	}
+	return w.network.cut(links...)
+}
+
+// addPeer adds a random other machine to the incident.
+func (w *world) addPeer(in *incident) *machine {
+	peer := pick(slices.DeleteFunc(w.members(), func(m *machine) bool { return m == in.victim })...)
+	in.others = append(in.others, peer)
+	return peer
+}
+
+func isolateNode(w *world, in *incident) func() { return w.cutOff(in.victim) }
+
+func partitionCluster(w *world, in *incident) func() {
+	peer := w.addPeer(in)
+	in.others = w.members() // the victim's side may be the majority
+	w.logf("partition of %s and %s from the rest", in.victim, peer)
+	return w.cutOff(in.victim, peer)
+}
+
+func cutLink(w *world, in *incident) func() {
+	peer := w.addPeer(in)
+	out, back := link{in.victim.index, peer.index}, link{peer.index, in.victim.index}
+	return w.network.cut(pick([]link{out}, []link{back}, []link{out, back})...)
+}
+
+func delayLink(w *world, in *incident) func() {
+	peer := w.addPeer(in)
+	w.network.SetDelay(in.victim.index, peer.index, rand.N(300*time.Millisecond))
+	return func() { w.network.SetDelay(in.victim.index, peer.index, 0) }
+}
+
+func resetConnections(w *world, in *incident) func() {
+	peer := w.addPeer(in)
+	w.network.Reset(in.victim.index, peer.index)
+	return func() {}
+}
+
+// beforeIO runs before each fsync, and before each read or write of pages.
+func (w *world) beforeIO(path string) error {
+	for _, m := range w.fleet {
+		file, isOnMachine := strings.CutPrefix(path, m.dataDir()+"/")
+		switch {
+		case isOnMachine && strings.HasPrefix(file, datadir.RaftDir+"/"):
+			for m.logHangs > 0 {
+				time.Sleep(pollInterval)
+			}
+		case isOnMachine && isSegment(file):
+			pause(200 * time.Microsecond)
+			for m.diskHangs > 0 {
+				time.Sleep(pollInterval)
+			}
+			return m.diskError
+		}
+	}
+	return nil
+}
+
+func isSegment(path string) bool { return filepath.Ext(path) == ".seg" }
+
+func hangLog(_ *world, in *incident) func() {
+	if in.victim.logHangs > 0 {
+		return nil // in a row, such faults would outlast the minute for which a starting node waits
+	}
+	in.victim.logHangs++
+	return func() { in.victim.logHangs-- }
+}
+
+func hangDisk(_ *world, in *incident) func() {
+	if in.victim.disk == 0 {
+		return nil
+	}
+	in.victim.diskHangs++
+	return func() { in.victim.diskHangs-- }
+}
+
+func failDisk(_ *world, in *incident) func() {
+	if in.victim.disk == 0 || in.victim.diskError != nil {
+		return nil
+	}
+	in.victim.diskError = syscall.EIO
+	return func() { in.victim.diskError = nil }
+}
+
+// corruptDisk changes a byte in a quarter of the pages on a disk.
+func corruptDisk(_ *world, in *incident) func() {
+	if in.victim.disk == 0 || !in.victim.process.isServing() {
+		return nil
+	}
+	mustSucceed(filepath.WalkDir(in.victim.dataDir(), func(path string, _ fs.DirEntry, err error) error {
+		if err != nil || !isSegment(path) {
+			return err
+		}
+		file := must(os.OpenFile(path, os.O_WRONLY, 0))
+		for page := range must(file.Stat()).Size() / paging.UnitBytes {
+			if oneIn(4) {
+				must(file.WriteAt([]byte{0xa5}, page*paging.UnitBytes+rand.Int64N(paging.UnitBytes)))
+			}
+		}
+		return file.Close()
+	}))
+	return func() {}
+}
+
+func failBucket(w *world, _ *incident) func() {
+	if !w.hasBucket || w.bucket.failure != nil {
+		return nil
+	}
+	w.bucket.failure = pick(bucket.ErrThrottled, bucket.ErrInterrupted, errBucketDenies, errBucketHangs)
+	return func() { w.bucket.failure = nil }
+}
+
+func skewClock(_ *world, in *incident) func() {
+	in.victim.clockSkew = rand.N(2*time.Hour) - time.Hour
+	return func() { in.victim.clockSkew = 0 }
+}

@@ -1,0 +1,9 @@
+//go:build simulation
+
+package simulation
+
+const randomScenario = "random"
+
+var scenarios = map[string]func(*world){
+	randomScenario: runRandom,
+}
