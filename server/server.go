@@ -298,7 +298,7 @@ func (s *Server) findCluster(ctx context.Context) error {
 		return s.startClusterMember(ctx, nil)
 	}
 
-	f, err := openFormation(j, s.member.ref, s.member.addresses, s.startClusterMember)
+	f, err := openFormation(j, s.member.ref, s.member.addresses, s.joinCluster)
 	if err != nil {
 		return err
 	}
@@ -315,12 +315,9 @@ func (s *Server) findCluster(ctx context.Context) error {
 // rejoinCluster starts a restarted member, and returns once it may serve its cache. A large directory
 // keeps loading after that, provided that the node knows every purge without it.
 func (s *Server) rejoinCluster(ctx context.Context) error {
-	// Only a current replica shows whether the node has been drained, and nobody would move a later grant from it.
-	s.tiers.hier.SetDraining(true)
-
 	m, started := &s.member, make(chan struct{})
 	s.workers.Go(func() {
-		if err := s.startClusterMember(s.ctx, nil); err == nil {
+		if err := s.joinCluster(s.ctx, nil); err == nil {
 			close(started)
 		} else if s.ctx.Err() == nil {
 			m.failed <- err
@@ -349,6 +346,13 @@ func (s *Server) rejoinCluster(ctx context.Context) error {
 			return ctx.Err()
 		}
 	}
+}
+
+// joinCluster is startClusterMember for a cluster that may have drained this node, or the one that it replaces.
+func (s *Server) joinCluster(ctx context.Context, port *peer.Mux) error {
+	// Only a current replica shows whether the node has been drained, and nobody would move a later grant from it.
+	s.tiers.hier.SetDraining(true)
+	return s.startClusterMember(ctx, port)
 }
 
 // startClusterMember starts the node as a member of the cluster in the joiner's record, along with
@@ -745,6 +749,9 @@ func (s *Server) Close() error {
 func (s *Server) shutdown(timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
+
+	// A draining peer ends its own grants once this node has accepted them, and this node may never return.
+	s.tiers.hier.SetStopping()
 
 	// Notify the engines first. That ends their Attach streams, which would otherwise keep the gRPC
 	// server from stopping.

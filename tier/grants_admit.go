@@ -33,7 +33,7 @@ const (
 	RefusedSpace               // the tenant's share of the last tier, or of the index, is granted
 	RefusedWriteBudget         // no disk may write the blocks today
 	RefusedDisks               // the disks are loading, failing, or behind with earlier grants
-	RefusedDraining            // the node is draining or drained, or may be
+	RefusedDraining            // the node is draining or drained, or may be, or is shutting down
 	RefusedSaltShare           // the requests with this salt hold their share of the tenant's grants
 	NumRefusals
 )
@@ -194,7 +194,7 @@ func (h *Hierarchy) grantPromptLocked(
 // refusalLocked decides whether the tenant of n, and a salt within it, can afford more grants.
 func (h *Hierarchy) refusalLocked(n *namespace, cost grantCost, salt SaltHash) Refusal {
 	c, t, now := h.catalog, n.tenant, time.Now()
-	if h.isDraining.Load() {
+	if h.isDraining.Load() || h.isStopping.Load() {
 		return RefusedDraining
 	}
 	if cost == (grantCost{}) {

@@ -11,6 +11,9 @@ import (
 // SetDraining makes the node refuse all grants, its engines' and its peers', or accept them again. It takes no lock.
 func (h *Hierarchy) SetDraining(isDraining bool) { h.isDraining.Store(isDraining) }
 
+// SetStopping makes the node refuse all grants for good, whatever SetDraining says later. It takes no lock.
+func (h *Hierarchy) SetStopping() { h.isStopping.Store(true) }
+
 // GrantedBlocks returns all blocks that have a grant. Parts is empty for those that cannot be served in full,
 // usually because their engine has not stored them yet.
 func (h *Hierarchy) GrantedBlocks() (blocks []BlockState) {

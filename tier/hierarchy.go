@@ -23,6 +23,7 @@ import (
 type Hierarchy struct {
 	latestPurge atomic.Uint64 // see LatestPurge
 	isDraining  atomic.Bool   // see SetDraining
+	isStopping  atomic.Bool   // see SetStopping
 
 	// Immutable.
 	cfg       Config

@@ -52,6 +52,9 @@ func CopiedBytes(p *kvtierv1.PlanStatus) uint64 {
 // It calls report with the proposal first and then with each status update, and returns
 // the final status. A dry run only reports the proposal.
 //
+// A drained node that is running is drained again. If it has stopped cleanly, Drain reports nothing, and returns
+// neither a status nor an error.
+//
 // The call has no timeout other than ctx. The drain continues if ctx ends.
 func (c *Client) Drain(
 	ctx context.Context,

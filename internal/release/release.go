@@ -27,6 +27,10 @@ const (
 // DrainByOffers is the version from which the record of a drain lists the blocks that it has left behind.
 const DrainByOffers Version = 0x0003
 
+// BindingStops is the version from which the directory acts on a node's announced stop: it lets no session migrate
+// to that node.
+const BindingStops Version = 0x0004
+
 // String returns the number of the release, such as "0.1".
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v>>8, v&0xff) }
 

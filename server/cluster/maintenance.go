@@ -124,7 +124,12 @@ func (n *Node) maintenanceLoop() {
 			return
 		case now := <-tick.C:
 			n.rejoinIfRemoved()
-			if n.CaughtUp() || now.Sub(started) >= cordonTimeout {
+
+			// A node gets its version when it first joins. Until then, it may be the replacement of a drained node,
+			// and its replica cannot show that. Neither can a replica that is being rebuilt.
+			hasJoinedBefore := n.cfg.Gate.Saved() != 0
+			trustsReplica := hasJoinedBefore && !n.Directory().Rebuilding() && now.Sub(started) >= cordonTimeout
+			if n.CaughtUp() || trustsReplica {
 				n.FollowCordon()
 			}
 			err := n.FollowVersion()

@@ -108,6 +108,9 @@ func (h *hashStore) chooseBackupAmong(fullName string, current ids.NodeID, eligi
 		if n.ID == current {
 			return current
 		}
+		if n.Stopping() {
+			continue
+		}
 
 		digest := fnv.New64a()
 		_, _ = digest.Write([]byte(fullName))
@@ -179,6 +182,13 @@ func (h *hashStore) storeBackup(ctx context.Context, req *kvtierv1.PutSessionHas
 	ownsEpoch := rec != nil && rec.GetEpoch() == req.GetEpoch() && ownerOf(rec) == h.cfg.Self
 	if len(hashes) == 0 || epochEnded || ownsEpoch {
 		return nil
+	}
+
+	// A node that is shutting down keeps its backups up to date, but becomes neither the backup nor the owner of
+	// another session. The sender may be draining, and would count that session as safe.
+	isCurrentBackup := backupOf(rec) == h.cfg.Self && rec.GetEpoch() == req.GetEpoch()
+	if h.directory().IsStopping() && !isCurrentBackup {
+		return fmt.Errorf("this node is shutting down: %w", paging.ErrUnavailable)
 	}
 
 	// The record may not name this node as the backup yet, so protect the hashes from sweep.

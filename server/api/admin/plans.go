@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -57,6 +58,9 @@ func (s *Service) drain(
 	}
 
 	p, err := runner.ProposeDrain(ctx, node, req.GetOptions())
+	if errors.Is(err, drainrebalance.ErrStopped) {
+		return nil // an empty stream, so that scripts can repeat the command
+	}
 	if err != nil {
 		return err
 	}

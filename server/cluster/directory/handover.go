@@ -18,7 +18,8 @@ import (
 // the leader commits a release. Only the leader chooses successors, so nodes that stop together cannot choose
 // the same one or each other. A node that has applied its release has also stored every change before it.
 //
-// Non-voters take part too, because the leader may be about to promote them.
+// Non-voters take part too, because the leader may be about to promote them, and so that their peers give them
+// no more sessions or grants.
 
 const (
 	stopPollInterval = 50 * time.Millisecond
@@ -34,7 +35,8 @@ func (d *Directory) HandOverVote(ctx context.Context, incarnation ids.Incarnatio
 	d.isStopping.Store(true)
 	for {
 		rec, status := d.nodeRecord(d.cfg.ID), d.Status()
-		isSafe := rec.StopPhase == dirstate.StopReleased || (rec.NeverVotes && !status.Voter)
+		needsNoRelease := rec.NeverVotes && !status.Voter
+		isSafe := rec.StopPhase == dirstate.StopReleased || (needsNoRelease && rec.Stopping())
 		switch {
 		case status.Replicas <= 1 || (rec.Incarnation == incarnation && isSafe):
 			return nil
@@ -57,6 +59,9 @@ func (d *Directory) HandOverVote(ctx context.Context, incarnation ids.Incarnatio
 		}
 	}
 }
+
+// IsStopping reports whether HandOverVote has been called. The log may not show that yet.
+func (d *Directory) IsStopping() bool { return d.isStopping.Load() }
 
 // isQuorumGone reports whether waiting for a release is pointless, as it is for the last nodes of a cluster
 // that is shutting down. It polls the voters only if that is likely.

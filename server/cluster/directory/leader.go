@@ -215,6 +215,10 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 	var members []topology.Member
 	neverVotes := map[ids.NodeID]bool{}
 	for _, m := range d.cfg.Peers.Members() {
+		// Gossip may still report the departure of a node that has joined again, which must not cost it its vote.
+		rec := d.nodeRecord(m.ID)
+		m.Left = m.Left && rec.Stopping()
+
 		neverVotes[m.ID] = m.NeverVotes
 		if m.Instance = running[m.ID]; m.Instance != 0 {
 			members = append(members, m)
@@ -368,6 +372,14 @@ func (d *Directory) RetireVoter(id ids.NodeID) bool {
 
 	d.requestReview()
 	return false
+}
+
+// EndRetirement forgets the RetireVoter request of a drain that has ended. Otherwise a repeated drain would get its
+// outdated result, and a node that is undrained at once would still count as drained while the next one drains.
+func (d *Directory) EndRetirement(id ids.NodeID) {
+	d.retiring.mu.Lock()
+	defer d.retiring.mu.Unlock()
+	delete(d.retiring.nodes, id)
 }
 
 // isRetiring reports whether a node has an unexpired RetireVoter request.

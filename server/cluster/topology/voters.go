@@ -113,6 +113,8 @@ func ExpectedVoters(running, undrained int) int {
 //   - A drained node hands over the leadership, then its vote. Without a replacement it keeps the
 //     vote, unless stopping all drained nodes would lose the quorum. Under the same condition, it
 //     is promoted if no other node can fill a vacancy.
+//   - A drained node counts towards the desired number of voters until it is removed, because it may
+//     have stopped only for a restart.
 //   - A stopping or never-voting node is not promoted. If it votes, a successor is promoted, which
 //     makes it the surplus voter. A stopping node still counts towards the desired number of voters,
 //     so stops never shrink that number.
@@ -134,7 +136,8 @@ func NextChange(replicas []Replica, members []Member, self ids.NodeID, replaceAf
 	clusterSize := 0
 	for _, r := range replicas {
 		// Nodes that never vote or will not come back do not count towards the cluster size.
-		if r.NeverVotes || v.hasLeft(r) || ((r.Drained || r.Unknown) && v.isLost(r)) {
+		isGone := r.Superseded || (r.Unknown && v.isLost(r))
+		if r.NeverVotes || isGone {
 			continue
 		}
 		clusterSize++
@@ -196,7 +199,7 @@ func newVoterTally(members []Member, self ids.NodeID, replaceAfter time.Duration
 	return &voterTally{byID: byID, self: self, replaceAfter: replaceAfter}
 }
 
-// hasLeft reports whether a replica is permanently gone.
+// hasLeft reports whether a replica is known to have stopped, so that waiting for it is pointless.
 func (v *voterTally) hasLeft(r Replica) bool { return r.Superseded || v.byID[r.ID].Left }
 
 // isFollowing reports whether a replica is following the log, and can be expected to continue.
@@ -247,12 +250,11 @@ func (v *voterTally) countReplicas(replicas []Replica) {
 // Otherwise three nodes, of which one is drained and replaced, could never tolerate a failure again.
 func (v *voterTally) addDrainedCandidates(replicas []Replica) {
 	// If the undrained nodes alone cannot form a quorum, a drained voter could not be stopped safely.
-	if undrained := v.voters - v.lostVoters - v.drainedVoters + len(v.candidates); undrained < quorum(v.wantVoters) {
-		return
-	}
+	undrained := v.voters - v.lostVoters - v.drainedVoters + len(v.candidates)
+	maxVoters := min(v.wantVoters, 2*undrained-1)
 
 	for _, r := range replicas {
-		vacant := v.voters-v.lostVoters+len(v.candidates) < v.wantVoters
+		vacant := v.voters-v.lostVoters+len(v.candidates) < maxVoters
 		if vacant && r.Drained && v.canPromote(r) {
 			v.candidates = append(v.candidates, r)
 		}
@@ -335,10 +337,12 @@ func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
 		}
 	}
 
-	// Remove a non-voter whose node will not return.
+	// Remove a non-voter whose node will not return. A drained one stays, or it would no longer count
+	// towards the desired number of voters.
 	for _, r := range replicas {
-		stopped := !v.byID[r.ID].Seen && (r.Unknown || (r.Drained && v.isLost(r)))
-		if !r.Voter && !r.isCurrentOn(v.self) && (v.hasLeft(r) || stopped) {
+		isDispensable := r.Unknown || (r.NeverVotes && r.Drained && v.isLost(r))
+		stopped := !v.byID[r.ID].Seen && isDispensable
+		if !r.Voter && !r.isCurrentOn(v.self) && (r.Superseded || stopped) {
 			return r.newChange(RemoveReplica, "it has left permanently"), true
 		}
 	}

@@ -106,13 +106,18 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 
 // ProposeDrain plans a drain without starting it. The plan is empty if the node went down during a
 // running drain. It returns paging.ErrInvalid for bad options, and paging.ErrUnavailable if the
-// node is down, or there is neither a target nor an object store.
+// node is down, or there is neither a target nor an object store. It returns ErrStopped if there is
+// nothing left to drain.
 func (r *Runner) ProposeDrain(
 	ctx context.Context,
 	node ids.NodeID,
 	opts *kvtierv1.PlanOptions,
 ) (*kvtierv1.PlanProposal, error) {
 	if err := errors.Join(r.checkReady(), checkOptions(opts)); err != nil {
+		return nil, err
+	}
+
+	if err := r.checkRepeatable(ctx, node); err != nil {
 		return nil, err
 	}
 
@@ -126,7 +131,7 @@ func (r *Runner) ProposeDrain(
 	case errors.Is(err, placement.ErrUnknownNode) && r.findActivePlan(drainKind, node) != nil:
 		return &kvtierv1.PlanProposal{}, nil // the drain is paused and will replan when the node is back
 	case errors.Is(err, placement.ErrUnknownNode):
-		return nil, fmt.Errorf("the node is down or already drained; see \"kvtier nodes\": %w", paging.ErrUnavailable)
+		return nil, fmt.Errorf("the node is down; see \"kvtier nodes\": %w", paging.ErrUnavailable)
 	case errors.Is(err, placement.ErrNoTarget):
 		return nil, fmt.Errorf("%w: %w", err, paging.ErrUnavailable)
 	case err != nil:
@@ -168,11 +173,19 @@ func (r *Runner) Drain(
 	opts *kvtierv1.PlanOptions,
 	requester string,
 ) ([]byte, error) {
+	// A replica that lags could show a finished drain as running, and the caller would get its outdated result.
+	if err := r.catchUp(ctx); err != nil {
+		return nil, err
+	}
+
 	// A second request for the same node joins the running drain instead of failing.
 	if id := r.findActivePlan(drainKind, node); id != nil {
 		return id, r.updateOptions(ctx, id, opts, requester)
 	}
 
+	if err := r.reopenDrain(ctx, node); err != nil {
+		return nil, err
+	}
 	id, err := r.startPlan(ctx, &kvtierv1.PlanRecord{
 		Kind:      drainKind,
 		Node:      node[:],

@@ -87,6 +87,7 @@ func (d *driver) run() {
 		case p == nil:
 			return
 		case dirstate.PlanEnded(p):
+			d.r.directory().EndRetirement(toNodeID(p.GetNode()))
 			d.abortMigrations(p)
 			return
 		case !d.r.isLeader():

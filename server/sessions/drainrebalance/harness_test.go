@@ -207,3 +207,9 @@ func (m *testNode) waitForPlanState(id []byte, want kvtierv1.PlanState) *dirstat
 	}
 	return p
 }
+
+// mustDrain drains a node with the default options, and ends the test unless that succeeds.
+func (m *testNode) mustDrain(node *testNode) {
+	m.tc.T.Helper()
+	m.waitForPlanState(m.startDrain(node, nil), planDone)
+}

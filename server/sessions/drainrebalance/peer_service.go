@@ -2,8 +2,10 @@ package drainrebalance
 
 import (
 	"context"
+	"errors"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -77,4 +79,13 @@ func (r *Runner) getPlanProgress(
 		return r.localProgress(req)
 	}
 	return r.cluster.Peer(node).GetPlanProgress(ctx, req)
+}
+
+// ping returns an error unless the Runner of node responds.
+func (r *Runner) ping(ctx context.Context, node ids.NodeID) error {
+	_, err := r.getPlanProgress(ctx, node, &kvtierv1.GetPlanProgressRequest{})
+	if errors.Is(err, paging.ErrNotFound) { // the request names no plan
+		return nil
+	}
+	return err
 }

@@ -178,6 +178,19 @@ func (r *Runner) propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (dir
 	return r.directory().Propose(ctx, c)
 }
 
+// catchUp waits, with a timeout, until the local replica has everything that was committed before the call.
+func (r *Runner) catchUp(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, proposeTimeout)
+	defer cancel()
+	return r.directory().Barrier(ctx)
+}
+
+// nodeRecord returns a node from the local replica, or the zero record.
+func (r *Runner) nodeRecord(id ids.NodeID) (rec dirstate.Node) {
+	r.directory().Read(func(s *dirstate.State) { rec, _ = s.Node(id) })
+	return rec
+}
+
 // plan returns a plan from the local replica, or nil.
 func (r *Runner) plan(id []byte) (p *dirstate.Plan) {
 	r.directory().Read(func(s *dirstate.State) { p, _ = s.Plan(id) })

@@ -3,7 +3,6 @@ package drainrebalance
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -80,7 +79,7 @@ func (r *Runner) newReplicaFinder() *replicaFinder {
 	r.directory().Read(func(s *dirstate.State) {
 		for _, n := range s.Nodes() {
 			finder.hasDisks[n.ID] = n.HasDisks()
-			if n.ID != r.cfg.Self && n.State == nodeUp {
+			if n.ID != r.cfg.Self && n.State == nodeUp && !n.Stopping() {
 				finder.up[n.ID] = true
 				finder.trusted[n.ID] = !n.MissedBatch // a lost batch of updates may leave wrong claims
 			}
@@ -114,8 +113,7 @@ func (finder *replicaFinder) dropUnresponsive(ctx context.Context) {
 
 	for id := range finder.up {
 		calls.Go(func() {
-			_, err := finder.r.getPlanProgress(ctx, id, &kvtierv1.GetPlanProgressRequest{})
-			if err != nil && !errors.Is(err, paging.ErrNotFound) { // the call is just a ping
+			if err := finder.r.ping(ctx, id); err != nil {
 				mu.Lock()
 				defer mu.Unlock()
 				unresponsive = append(unresponsive, id)
@@ -336,15 +334,19 @@ func (r *Runner) gatherUsage(
 	var mu sync.Mutex
 	var calls sync.WaitGroup
 
-	// Query the live nodes in parallel. A draining node is included, because it is the source.
+	// Query the live nodes in parallel. The source of a drain is included, even if it has been drained before.
 	for _, n := range nodes {
-		if n.State != nodeUp && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING {
+		isDrainedAgain := n.Drained() && slices.Contains(onlyNodes, n.ID)
+		if !n.InService() && !isDrainedAgain {
 			continue
 		}
 
 		calls.Go(func() {
 			resp, err := r.getNodeUsage(ctx, n.ID)
 			node := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: topology.NodeStatus(n.State)}
+			if n.Stopping() {
+				node.Status = topology.Down // so that it is no target
+			}
 			decodeUsage(&node, resp)
 			mu.Lock()
 			defer mu.Unlock()

@@ -2,6 +2,7 @@ package drainrebalance
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -104,7 +105,7 @@ func TestDrainOfTwoVotersAtOnce(t *testing.T) {
 	})
 }
 
-// Without a replacement, a drained voter keeps its vote until it stops, because two of three are
+// Without a replacement, a drained voter keeps its vote until it is removed, because two of three are
 // still a quorum.
 func TestDrainedVoterWithoutReplacement(t *testing.T) {
 	t.Parallel()
@@ -117,6 +118,14 @@ func TestDrainedVoterWithoutReplacement(t *testing.T) {
 		}
 
 		tc.stopDrained(drained)
+		time.Sleep(time.Minute)
+		if s := tc.Leader().Cluster.Directory().Status(); s.Voters != 3 {
+			t.Errorf("got %d voters while the drained node is stopped, want 3", s.Voters)
+		}
+
+		if err := otherNodes[0].Cluster.RemoveNode(t.Context(), drained.ID, "operator"); err != nil {
+			t.Fatal(err)
+		}
 		tc.Eventually(60*time.Second, "a single voter",
 			func() bool { return tc.Leader().Cluster.Directory().Status().Voters == 1 })
 	})
@@ -241,6 +250,61 @@ func TestVoteTransferIsRetried(t *testing.T) {
 			if n := other.countHeld(1, 40); n != 40 {
 				t.Errorf("partitioned %v: %d of 40 blocks were copied", partitioned, n)
 			}
+		})
+	}
+}
+
+func TestLeaderDiesWhileADrainedNodeRestarts(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		leader, drained := tc.Leader(), tc.Follower()
+		leader.mustDrain(drained)
+		drained.Terminate()
+		time.Sleep(time.Minute)
+
+		leader.Crash()
+		drained.Start()
+		if !drained.canCommit(time.Minute) {
+			t.Error("two of three nodes are running, but have no quorum")
+		}
+	})
+}
+
+// This is the loop of the upgrade runbook, with no pause between the nodes.
+func TestRollingRestartWithDrainsKeepsTheVoters(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		for _, m := range tc.Nodes {
+			operator := tc.Running(m)[0]
+			operator.mustDrain(m)
+			m.Terminate()
+			if s := operator.Cluster.Directory().Status(); s.Voters != 3 {
+				t.Fatalf("got %d voters while node %d restarts, want 3", s.Voters, m.Index)
+			}
+
+			m.Start()
+			tc.Eventually(time.Minute, "the node to catch up", m.Cluster.CaughtUp)
+			if err := operator.runner.Undrain(t.Context(), m.ID, "operator"); err != nil {
+				t.Fatal(err)
+			}
+		}
+	})
+}
+
+func TestScalingInKeepsTheQuorumWithoutRemovals(t *testing.T) {
+	t.Parallel()
+	for _, size := range []int{3, 7} {
+		t.Run(fmt.Sprint(size, " nodes"), func(t *testing.T) {
+			withCluster(t, size, func(t *testing.T, tc *testCluster) {
+				last := tc.Nodes[size-1]
+				for _, m := range tc.Running(last) {
+					last.mustDrain(m)
+					m.Terminate()
+					if !last.canCommit(time.Minute) {
+						t.Fatalf("no quorum after node %d has stopped", m.Index)
+					}
+				}
+			})
 		})
 	}
 }

@@ -25,7 +25,7 @@ import (
 // drain or a rebalance. A proposal is a plan that has been computed but not started.
 
 // drainOutput returns the JSON output of drain. The plan is null after a dry run, and both fields are
-// null if the node was already drained.
+// null if the node is drained and has stopped.
 func drainOutput(proposal *kvtierv1.PlanProposal, plan *kvtierv1.PlanStatus) map[string]cli.Message {
 	return map[string]cli.Message{"proposal": {Message: proposal}, "plan": {Message: plan}}
 }
@@ -76,6 +76,7 @@ kvtier undrain.
 
 Exit code 0 means that the node is safe to stop, even if blocks were left behind. The result
 lists those by tenant, cause and idle time. After a failure, the node stays cordoned.
+Draining a drained node checks the quorum again, and moves what has arrived since.
 
 The deadline counts from the start of the drain. The default one only ends the offers, and
 does not apply to the last node's upload. If you set a deadline, the drain also fails when
@@ -177,26 +178,9 @@ func drain(
 	options admin.PlanOptions,
 	dryRun bool,
 ) error {
-	// Draining a node that is already drained (its state is "left") succeeds without doing
-	// anything, so that scripts can repeat the command.
 	var proposal *kvtierv1.PlanProposal
 	started := false
 	nodes, _ := a.Nodes(ctx) // a connection error is reported by the next call
-	for _, n := range nodes {
-		if n.State == "left" && (n.Name == node || hex.EncodeToString(n.Node) == node) {
-			if err := cli.RequireCurrent(a); err != nil { // it may have been undrained since
-				return err
-			}
-			if out.IsJSON() {
-				return out.JSON(drainOutput(nil, nil))
-			}
-			_, err := fmt.Fprintf(out.W,
-				"node %s is already drained and can be stopped; kvtier undrain %s returns it to service\n"+
-					"blocks written to it since the drain are not saved; to save them, undrain it and drain it again\n",
-				n.Name, n.Name)
-			return err
-		}
-	}
 
 	// The callback receives the proposal first, and then status updates.
 	line := newStatusLine(stderr)
@@ -227,6 +211,12 @@ func drain(
 		if err := out.JSON(drainOutput(proposal, finalStatus)); err != nil {
 			return err
 		}
+	}
+	if proposal == nil {
+		if !out.IsJSON() {
+			_, err = fmt.Fprintf(out.W, "node %s is already drained and has stopped\n", node)
+		}
+		return err
 	}
 	if dryRun {
 		return nil

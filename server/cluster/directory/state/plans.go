@@ -564,6 +564,9 @@ func (n *Node) InService() bool {
 	return n.State == kvtierv1.NodeState_NODE_STATE_UP || n.State == kvtierv1.NodeState_NODE_STATE_DRAINING
 }
 
+// Stopping reports whether the node has announced its stop, and has not joined since. It may have exited.
+func (n *Node) Stopping() bool { return n.StopPhase != NotStopping }
+
 // markAlive sets the state of a live node, respecting a cordon.
 func (s *State) markAlive(n *Node) {
 	switch n.Cordon {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -485,6 +486,11 @@ func (s *State) commitMigration(
 
 	target, _ := DecodeNodeID(rec.GetTarget())
 	if n := s.nodes[target]; n == nil || n.State == kvtierv1.NodeState_NODE_STATE_LEFT {
+		return Unknown
+	}
+
+	// The source checks this too, but its replica may not show the target's stop yet.
+	if s.version >= release.BindingStops && s.nodes[target].Stopping() {
 		return Unknown
 	}
 
