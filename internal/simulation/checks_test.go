@@ -480,35 +480,32 @@ func (w *world) checkHashes(s *session) error {
 	return nil
 }
 
-// checkMirror: two nodes can resume a mirrored session, or it reports a lag.
+// checkMirror: a mirrored session's backup has the pages that its owner has, or the session reports a lag.
 func (w *world) checkMirror(s *session) error {
 	if !s.isMirrored || len(w.members()) == 1 {
 		return nil
 	}
 	q := s.prompt
-	hashes := q.hashes(q.blocks)
-	copies := make([]int, q.blocks)
-	for _, p := range w.serving() {
-		for i, stored := range p.storedParts(q.ns, hashes) {
-			if stored.Contains(q.ns.Layout.NeededParts(q.blocks, i, q.ns.Layout.AllParts())) {
-				copies[i]++
-			}
-		}
-	}
-	if slices.Min(copies) >= 2 {
-		w.count("mirror with two holders", nil)
-		return nil
-	}
-
 	answer, err := w.anyProcess().admin.Session(w.ctx, q.ns.Tenant, s.name)
 	if err != nil {
 		return err
 	}
-	// A lag is final only if a block is on no node any more.
-	if answer.GetSession().GetMirrorLagBlocks() == 0 || slices.Min(copies) > 0 {
-		return fmt.Errorf("%s (%s) has %v copies of its blocks, and a lag of %d", s.name, q, copies, answer.GetSession().GetMirrorLagBlocks())
+
+	info := answer.GetSession()
+	usable := map[string]int{}
+	for _, p := range w.serving() {
+		usable[p.name] = q.ns.usablePrefix(q.blocks, [][]paging.PartSet{p.storedParts(q.ns, q.hashes(q.blocks))})
 	}
-	w.count("mirror that reports lost blocks", nil)
+	switch {
+	case usable[info.GetBackupName()] == q.blocks:
+		w.count("complete mirror", nil)
+	case usable[info.GetOwnerName()] < q.blocks:
+		w.count("mirror whose owner lacks pages too", nil)
+	case info.GetMirrorLagBlocks() > 0 && w.isFull:
+		w.count("mirror that reports a lag in a full cluster", nil)
+	default:
+		return fmt.Errorf("%s has usable blocks %v: %v", q, usable, info)
+	}
 	return nil
 }
 

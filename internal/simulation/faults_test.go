@@ -31,15 +31,15 @@ type fault struct {
 type effect int
 
 const (
-	stopsNode    effect = iota // its RAM is lost, and it answers nobody
-	cutsLinks                  // messages between some machines are lost
-	delaysLinks                // they are late, or a connection breaks
-	stallsLog                  // the node cannot take part in Raft
-	failsDisk                  // its cache disk cannot be used
-	damagesDisk                // pages on that disk are lost, whenever they are next read
-	failsBucket                // the bucket cannot be used
-	skewsClock                 // the node's wall clock is wrong
-	drainsNode                 // not a fault: an operator keeps it out of service, and may stop it
+	stopsNode   effect = iota // its RAM is lost, and it answers nobody
+	cutsLinks                 // messages between some machines are lost
+	delaysLinks               // they are late, or a connection breaks
+	stallsLog                 // the node cannot take part in Raft
+	failsDisk                 // its cache disk cannot be used
+	damagesDisk               // pages on that disk are lost, whenever they are next read
+	failsBucket               // the bucket cannot be used
+	skewsClock                // the node's wall clock is wrong
+	drainsNode                // not a fault: an operator keeps it out of service, and may stop it
 )
 
 var (
@@ -133,7 +133,7 @@ func (w *world) inject(f fault, victim *machine) (repair func()) {
 }
 
 // injectRandom injects a fault and repairs it. It prefers the nodes that have the most to do.
-func (w *world) injectRandom(f fault) {
+func (w *world) injectRandom(f fault, duration time.Duration) {
 	victims := w.members()
 	for _, p := range w.serving() {
 		if p.isLeader() || p.hasOperator {
@@ -141,7 +141,7 @@ func (w *world) injectRandom(f fault) {
 		}
 	}
 	if repair := w.inject(f, pick(victims...)); repair != nil {
-		pause(pick(time.Second, time.Second, 5*time.Second, 5*time.Second, 40*time.Second))
+		time.Sleep(duration)
 		repair()
 	}
 }

@@ -93,7 +93,9 @@ func (ns *namespace) newPrompt(blocks int) *prompt {
 	return &prompt{ns: ns, number: ns.prompts, blocks: blocks, lastUse: time.Now()}
 }
 
-func (q *prompt) String() string { return fmt.Sprintf("%s/%s/%d", q.ns.Tenant, q.ns.Layout.Model, q.number) }
+func (q *prompt) String() string {
+	return fmt.Sprintf("%s/%s/%d", q.ns.Tenant, q.ns.Layout.Model, q.number)
+}
 
 // hashes returns those of the first blocks. They repeat in every namespace, so that a leak would be a wrong page.
 func (q *prompt) hashes(blocks int) []paging.BlockHash {

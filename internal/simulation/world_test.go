@@ -98,6 +98,11 @@ func collectGarbage() {
 		synctest.Wait()
 		saved := randomState
 		runtime.GC()
+
+		// Let the sweeper and the finalizers leave the run queue.
+		for range 10 {
+			runtime.Gosched()
+		}
 		randomState = saved
 	}
 }
@@ -136,7 +141,12 @@ func runRandom(w *world) {
 	commands, enabledFaults := someOf(operatorOperations), someOf(faults)
 	startActors(4, 2*time.Second, func() { w.perform(pick(engineOperations...)) })
 	startActors(2, 4*time.Second, func() { w.perform(pick(commands...)) })
-	startActors(pick(0, 1, 2, 2, 3, 4), 3*time.Second, func() { w.injectRandom(pick(enabledFaults...)) })
+
+	// Short faults hit the recovery from the previous one. Long ones outlast the cluster's timeouts.
+	maxFault := pick(time.Second, 2*time.Second, 8*time.Second, 45*time.Second)
+	startActors(pick(0, 1, 2, 2, 3, 3), min(maxFault, 4*time.Second), func() {
+		w.injectRandom(pick(enabledFaults...), rand.N(pick(maxFault/8, maxFault)))
+	})
 	actors.Wait()
 }
 

@@ -36,7 +36,7 @@ var goPatches = []patch{
 		replacement: "clear(seed[:]); $0",
 	},
 	{
-		// simulationRand is SplitMix64 (Steele, Lea and Flood, 2014).
+		// The generator is SplitMix64 (Steele, Lea and Flood, 2014).
 		file:   "runtime/rand.go",
 		anchor: "var readRandomFailed bool",
 		replacement: `$0
@@ -44,20 +44,27 @@ var goPatches = []patch{
 //go:linkname simulationState
 var simulationState uint64
 
+var initState uint64
+
 //go:nosplit
-func simulationRand() uint64 {
-	simulationState += 0x9e3779b97f4a7c15
-	x := (simulationState ^ simulationState>>30) * 0xbf58476d1ce4e5b9
+func simulationRand() uint64 { return splitMix(&simulationState) }
+
+//go:nosplit
+func splitMix(state *uint64) uint64 {
+	*state += 0x9e3779b97f4a7c15
+	x := (*state ^ *state>>30) * 0xbf58476d1ce4e5b9
 	x = (x ^ x>>27) * 0x94d049bb133111eb
 	return x ^ x>>31
 }`,
 	},
 	{
-		// Maps and math/rand follow the seed. The runtime holds a lock when it draws a number for a new thread, which
-		// happens at no reproducible moment.
-		file:        "runtime/rand.go",
-		anchor:      "func rand() uint64 {",
-		replacement: "$0 if gp := getg(); gp.bubble != nil && gp.m.locks == 0 { return simulationRand() }",
+		// Maps and math/rand follow the seed, and packages are initialized alike in each process. The runtime holds a
+		// lock when it draws a number for a new thread, which happens at no reproducible moment.
+		file:   "runtime/rand.go",
+		anchor: "func rand() uint64 {",
+		replacement: `$0
+			if gp := getg(); gp.m.locks == 0 && gp.bubble != nil { return simulationRand() }
+			if gp := getg(); gp.m.locks == 0 && gp.goid == 1 { return splitMix(&initState) }`,
 	},
 	{
 		// The seed chooses among the ready cases of a select.
@@ -78,10 +85,16 @@ func simulationRand() uint64 {
 		replacement: "simulationState != 0 && next && (gp.bubble == nil || simulationRand()&1 == 0)",
 	},
 	{
-		// No goroutine is preempted, not even in a system call.
+		// The system monitor rests. It would preempt goroutines, also in system calls, and wake others by real time.
 		file:        "runtime/proc.go",
-		anchor:      "func retake(now int64) uint32 {",
-		replacement: "$0 if simulationState != 0 { return 0 }",
+		anchor:      "usleep(delay)",
+		replacement: "$0; for simulationState != 0 { usleep(1e6) }",
+	},
+	{
+		// So does the scavenger. Its place in the run queue would decide which goroutines overflow from there.
+		file:        "runtime/mgcscavenge.go",
+		anchor:      "func (s *scavengerState) wake() {",
+		replacement: "$0 if simulationState != 0 { return }",
 	},
 	{
 		// The global run queue gets no periodic turn, because the runtime's own goroutines advance that period too.
@@ -99,9 +112,16 @@ func simulationRand() uint64 {
 		file:   "internal/abi/map.go",
 		anchor: "func (mt *MapType) NeedKeyUpdate() bool {",
 		replacement: `func (mt *MapType) Hasher(key unsafe.Pointer, seed uintptr) uintptr {
-				hasAddress := mt.Key.Pointers() && mt.Key.TFlag&TFlagRegularMemory != 0
-				if hasAddress || mt.Key.Kind() == Interface { return seed }
+				if mayHaveAddress(mt.Key) { return seed }
 				return mt.KeyHasher(key, seed)
+			}
+			func mayHaveAddress(t *Type) bool {
+				if !t.Pointers() || t.Kind() == String { return false }
+				if t.Kind() != Struct { return true }
+				for _, field := range t.StructType().Fields {
+					if mayHaveAddress(field.Typ) { return true }
+				}
+				return false
 			}
 			$0`,
 	},
@@ -122,9 +142,16 @@ var SimulateIO = func(path string) error { return nil }`,
 	},
 }
 
-// simulationPatches let the simulation delay or fail the reads and writes of pages, underneath the real disk driver.
+// simulationPatches are all that the simulation changes in kvtier itself.
 var simulationPatches = []patch{
 	{
+		// Raft's log gets small files, like the caches. Allocating one of 64 MiB took a tenth of the time.
+		file:        "server/cluster/directory/stores.go",
+		anchor:      "wal.WithMetaStore(manifest),",
+		replacement: "$0 wal.WithSegmentSize(1<<20),",
+	},
+	{
+		// The reads and writes of pages may hang or fail, underneath the real disk driver.
 		file:        "tier/nvme/disk.go",
 		anchor:      "transfer(readOrWrite vectoredIO, vec [][]byte, offset int64) error {",
 		replacement: "$0 if err := os.SimulateIO(f.os.Name()); err != nil { return err }",
