@@ -56,3 +56,6 @@ func (s *Server) WithoutSocketChecks(change func()) {
 	defer s.listeners.socketsMu.Unlock()
 	change()
 }
+
+// RaiseStopFence fences a running node, as if it had not yet joined after announcing its stop.
+func (s *Server) RaiseStopFence() error { return s.member.fence.raise() }

@@ -45,6 +45,7 @@ type membership struct {
 	queries   peerQueries   // answers the admin and router queries of other nodes
 	prefill   prefillRates
 	readiness readiness
+	fence     stopFence
 }
 
 // open creates the services, which reject calls until start has run. The caller must call close
@@ -52,6 +53,7 @@ type membership struct {
 func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
 	m.ref, m.joiner = &m.peers.cluster, j
 	m.connected, m.failed = make(chan struct{}), make(chan error, 1)
+	m.fence.load(j.dir)
 	if m.sessionStore, err = sessions.OpenStore(j.dir.Path(datadir.SessionsDir), nil, j.log); err != nil {
 		return err
 	}
@@ -189,6 +191,7 @@ func (m *membership) newClusterNode(
 		Capacity:           tiers.capacity(),
 		MaxClaims:          int64(j.cfg.MaxClaims),
 		Aliases:            tiers.aliases,
+		CheckServing:       m.fence.check,
 		OnPull:             tiers.presence.Suspend,
 		MigrationBandwidth: int64(j.cfg.MigrationBandwidth),
 		SpillBandwidth:     int64(j.cfg.SpillBandwidth),

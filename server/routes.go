@@ -39,6 +39,7 @@ type httpGuard struct {
 	authenticator auth.HTTPAuthenticator
 	denials       *auth.Denials
 	connections   *auth.FairLimiter // authenticated connections, per tenant
+	fence         *stopFence
 }
 
 // register adds routes to h, each behind an authorization check. It does nothing if h is nil.
@@ -69,6 +70,9 @@ func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Rou
 	caller := auth.CallerFrom(ctx)
 	if err != nil {
 		g.denials.Record(caller, socket.Source(), route.Pattern, route.Permission, err)
+		return ctx, err
+	}
+	if err := g.fence.check(); err != nil && route.Permission.ActsForTenant() {
 		return ctx, err
 	}
 

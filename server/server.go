@@ -277,6 +277,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		if err := s.findCluster(ctx); err != nil {
 			return err
 		}
+		s.member.fence.awaitLifted(ctx)
 	}
 	return s.listeners.publish()
 }
@@ -372,6 +373,7 @@ func (s *Server) startClusterMember(ctx context.Context, port *peer.Mux) error {
 	// Apply the purges that this node has missed, and then follow new ones.
 	s.purges.CatchUp(ctx, node)
 	s.workers.Go(func() { s.purges.Follow(s.ctx, node) })
+	s.workers.Go(func() { s.member.fence.liftAfterJoin(s.ctx, s.purges, s.log) })
 	return nil
 }
 
@@ -514,6 +516,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 
 		ClusterVersion: s.tiers.gate,
 		SocketProblem:  s.listeners.socketProblem,
+		RemovalProblem: s.removalProblem,
 	}
 
 	adminService := &admin.Service{
@@ -553,6 +556,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		RequestBytes:      requestBytes,
 		Stats:             s.tracing.handler(),
 		OnRegister:        s.onRegister,
+		CheckServing:      s.member.fence.check,
 	})
 
 	s.monitor.RPC = s.rpc
@@ -569,6 +573,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		},
 		denials:     denials,
 		connections: accounts.NewLimiter(maxHTTPConnections, ""),
+		fence:       &s.member.fence,
 	}
 	apiRoutes, metricsRoutes := s.httpRoutes()
 	guard.register(s.listeners.http, apiRoutes)
@@ -762,10 +767,17 @@ func (s *Server) shutdown(timeout time.Duration) error {
 	released := make(chan error, 1)
 	go func() {
 		var handover sync.WaitGroup
+		callsEnded := make(chan struct{})
 		if node := s.member.ref.Node(); node != nil {
 			handoverCtx, cancelHandover := context.WithTimeout(ctx, timeout-timeout/closeDivisor)
 			defer cancelHandover()
-			handover.Go(func() { node.HandOverVote(handoverCtx) })
+			handover.Go(func() {
+				node.HandOverVote(handoverCtx)
+				<-callsEnded
+				if err := s.scheduleRemoval(handoverCtx, node); err != nil {
+					s.log.Warn("the cluster may not remove this node by itself; run kvtier nodes remove", "error", err)
+				}
+			})
 		}
 		s.tiers.hier.BeginFinalFlush()
 
@@ -774,6 +786,7 @@ func (s *Server) shutdown(timeout time.Duration) error {
 		drainCtx, cancelDrain := context.WithTimeout(ctx, timeout/callDrainDivisor)
 		s.rpc.Stop(drainCtx)
 		cancelDrain()
+		close(callsEnded)
 		s.tiers.store.Flush(uploadCtx)
 		handover.Wait()
 		released <- s.release(ctx)

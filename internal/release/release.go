@@ -28,7 +28,7 @@ const (
 const DrainByOffers Version = 0x0003
 
 // BindingStops is the version from which the directory acts on a node's announced stop: it lets no session migrate
-// to that node.
+// to that node, and records when the node wants to be removed.
 const BindingStops Version = 0x0004
 
 // String returns the number of the release, such as "0.1".

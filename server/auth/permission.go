@@ -25,6 +25,9 @@ const (
 	WriteAdmin                          // like ReadAdmin, except for the read-only role
 )
 
+// ActsForTenant reports whether p is for the calls of engines and routers, which concern one tenant's data.
+func (p Permission) ActsForTenant() bool { return p == UsePages || p == ReadTenant || p == WriteTenant }
+
 // Check returns paging.ErrDenied, with advice on how to get access, unless the caller has
 // permission p.
 func (c Caller) Check(p Permission) error {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 )
 
 func (node *testNode) votes() bool { return node.Cluster.Directory().Status().Voter }
@@ -212,5 +213,40 @@ func TestNeverVotingNodes(t *testing.T) {
 		// Two eligible nodes have one voter.
 		restart(stopped, true, 1)
 		restart(stopped, false, 3)
+	})
+}
+
+func TestScheduledRemovalOutlivesTheLeader(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
+		const delay = time.Minute
+		stop := func(n *testNode) {
+			n.Cluster.HandOverVote(t.Context())
+			if err := n.Cluster.Directory().ScheduleRemoval(t.Context(), n.Incarnation, delay); err != nil {
+				t.Fatal(err)
+			}
+			n.Shutdown()
+		}
+		expectMembers := func(want int, when string) {
+			tc.Leader().Cluster.Directory().Read(func(s *dirstate.State) {
+				if got := len(s.Nodes()); got != want {
+					t.Errorf("%d members %s, want %d", got, when, want)
+				}
+			})
+		}
+
+		stop(tc.Leader())
+		for _, n := range tc.Running() {
+			n.Crash()
+			n.Start()
+		}
+		time.Sleep(delay / 2)
+		expectMembers(4, "before the delay has passed")
+		time.Sleep(delay)
+		expectMembers(3, "after the delay")
+
+		stop(tc.Follower())
+		time.Sleep(2 * delay)
+		expectMembers(3, "after a node has stopped with its vote")
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -218,6 +219,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 	var records []topology.NodeRecord
 	var expiredNamespaces []paging.NamespaceID
 	var expiredBefore int64
+	voters := n.Directory().Status().VoterIDs
 	n.Directory().Read(func(s *dirstate.State) {
 		directoryNowMillis := s.NowMillis()
 		for _, node := range s.AllNodes() {
@@ -229,6 +231,8 @@ func (n *Node) runLeaderTasks(now time.Time) {
 				Cordoned:   node.Cordoned() && !node.Removed,
 				Removed:    node.Removed,
 				Responsive: now.Sub(n.Directory().LastContact(node.ID)) < n.cfg.DownAfter,
+				Voter:      slices.Contains(voters, node.ID),
+				RemovalDue: node.RemoveAtMillis != 0 && directoryNowMillis >= node.RemoveAtMillis,
 			})
 		}
 
@@ -294,6 +298,8 @@ func (n *Node) applyNodeAction(action topology.NodeAction) bool {
 		commands = setState(kvtierv1.NodeState_NODE_STATE_DOWN)
 	case topology.MarkDeparted:
 		commands = setState(kvtierv1.NodeState_NODE_STATE_LEFT)
+	case topology.Remove:
+		commands = append(commands, dirstate.ScheduledRemovalCommand(id, action.Node.Incarnation))
 	case topology.DropClaims:
 		for from := uint32(0); from < dirstate.Shards; from += shardsPerDrop {
 			commands = append(commands, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{

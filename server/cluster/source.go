@@ -22,6 +22,9 @@ func (s *pageSource) Open(_ context.Context, from ids.NodeID, r *transport.PageR
 	if h == nil {
 		return nil, errStarting
 	}
+	if err := n.cfg.CheckServing(); err != nil {
+		return nil, err
+	}
 
 	tenant, limits := h.LimitsOf(r.Namespace)
 	if !r.Terms.Limits.Satisfies(limits) {

@@ -1427,7 +1427,10 @@ type SetNodeState struct {
 	// New state.
 	State NodeState `protobuf:"varint,3,opt,name=state,proto3,enum=kvtier.v1.NodeState" json:"state,omitempty"`
 	// If set, the node advances to this phase, and state is ignored.
-	StopPhase     StopPhase `protobuf:"varint,4,opt,name=stop_phase,json=stopPhase,proto3,enum=kvtier.v1.StopPhase" json:"stop_phase,omitempty"`
+	StopPhase StopPhase `protobuf:"varint,4,opt,name=stop_phase,json=stopPhase,proto3,enum=kvtier.v1.StopPhase" json:"stop_phase,omitempty"`
+	// With stop_phase: the node serves nothing until it has joined again, and the leader may remove it
+	// after this many milliseconds. 0: no change. From version 0.4.
+	RemoveAfterMs int64 `protobuf:"varint,5,opt,name=remove_after_ms,json=removeAfterMs,proto3" json:"remove_after_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1488,6 +1491,13 @@ func (x *SetNodeState) GetStopPhase() StopPhase {
 		return x.StopPhase
 	}
 	return StopPhase_STOP_PHASE_UNSPECIFIED
+}
+
+func (x *SetNodeState) GetRemoveAfterMs() int64 {
+	if x != nil {
+		return x.RemoveAfterMs
+	}
+	return 0
 }
 
 // RemoveNode deletes the record of a node that has no claims left. With a requester, it marks a node
@@ -4688,9 +4698,11 @@ type NodeRecord struct {
 	// Id of the node that replaced it, 16 bytes. Empty: none.
 	Successor []byte `protobuf:"bytes,9,opt,name=successor,proto3" json:"successor,omitempty"`
 	// Progress of its clean stop.
-	StopPhase     StopPhase `protobuf:"varint,10,opt,name=stop_phase,json=stopPhase,proto3,enum=kvtier.v1.StopPhase" json:"stop_phase,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	StopPhase StopPhase `protobuf:"varint,10,opt,name=stop_phase,json=stopPhase,proto3,enum=kvtier.v1.StopPhase" json:"stop_phase,omitempty"`
+	// When the leader may remove it, in Unix milliseconds. 0: never.
+	RemoveAtUnixMs int64 `protobuf:"varint,11,opt,name=remove_at_unix_ms,json=removeAtUnixMs,proto3" json:"remove_at_unix_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *NodeRecord) Reset() {
@@ -4791,6 +4803,13 @@ func (x *NodeRecord) GetStopPhase() StopPhase {
 		return x.StopPhase
 	}
 	return StopPhase_STOP_PHASE_UNSPECIFIED
+}
+
+func (x *NodeRecord) GetRemoveAtUnixMs() int64 {
+	if x != nil {
+		return x.RemoveAtUnixMs
+	}
+	return 0
 }
 
 // NamespaceRecord is a namespace in a snapshot.
@@ -5288,13 +5307,14 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\"I\n" +
 	"\fTierCapacity\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xa5\x01\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xcd\x01\n" +
 	"\fSetNodeState\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12*\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x14.kvtier.v1.NodeStateR\x05state\x123\n" +
 	"\n" +
-	"stop_phase\x18\x04 \x01(\x0e2\x14.kvtier.v1.StopPhaseR\tstopPhase\"`\n" +
+	"stop_phase\x18\x04 \x01(\x0e2\x14.kvtier.v1.StopPhaseR\tstopPhase\x12&\n" +
+	"\x0fremove_after_ms\x18\x05 \x01(\x03R\rremoveAfterMs\"`\n" +
 	"\n" +
 	"RemoveNode\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x1c\n" +
@@ -5537,7 +5557,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"max_claims\x18\x06 \x01(\x03R\tmaxClaims\x12!\n" +
 	"\fclosed_epoch\x18\a \x01(\x04R\vclosedEpoch\x12.\n" +
 	"\x06purges\x18\n" +
-	" \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\"\xe7\x02\n" +
+	" \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\"\x92\x03\n" +
 	"\n" +
 	"NodeRecord\x12+\n" +
 	"\x06joined\x18\x01 \x01(\v2\x13.kvtier.v1.JoinNodeR\x06joined\x12*\n" +
@@ -5551,7 +5571,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\tsuccessor\x18\t \x01(\fR\tsuccessor\x123\n" +
 	"\n" +
 	"stop_phase\x18\n" +
-	" \x01(\x0e2\x14.kvtier.v1.StopPhaseR\tstopPhase\"m\n" +
+	" \x01(\x0e2\x14.kvtier.v1.StopPhaseR\tstopPhase\x12)\n" +
+	"\x11remove_at_unix_ms\x18\v \x01(\x03R\x0eremoveAtUnixMs\"m\n" +
 	"\x0fNamespaceRecord\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\"\n" +
 	"\rsince_unix_ms\x18\x02 \x01(\x03R\vsinceUnixMs\x12\x18\n" +

@@ -191,6 +191,9 @@ func (m *Monitor) clusterProblems() (out []string) {
 	}
 	hasWrongAddress := len(out) > 0
 
+	if err := m.RemovalProblem(); err != nil {
+		out = append(out, "cluster: "+err.Error())
+	}
 	if reason := m.Cluster.WaitReason(); reason != "" {
 		return append(out, "cluster: "+reason)
 	}

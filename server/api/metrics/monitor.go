@@ -56,7 +56,10 @@ type Monitor struct {
 	NotReady    func() string // why the node is not ready, or ""
 	Locator     *locate.Locator
 
-	SocketProblem  func() string // why a socket cannot be restored, or ""
+	SocketProblem func() string // why a socket cannot be restored, or ""
+
+	// RemovalProblem returns why remove-after-stop keeps the node from serving or has no effect, or nil.
+	RemovalProblem func() error
 	ClusterVersion *release.Gate
 
 	// These are nil if the node does not have them.

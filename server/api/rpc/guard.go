@@ -63,6 +63,8 @@ type guard struct {
 	metrics     *callMetrics
 	log         *slog.Logger
 
+	checkServing func() error // see Config.CheckServing
+
 	// In each limiter, callers without a tenant count as one extra tenant.
 	pools        [numPools]callLimiter
 	connections  *auth.FairLimiter
@@ -100,6 +102,7 @@ func newGuard(cfg Config) *guard {
 		},
 		connections:  limiter(cfg.MaxConnections),
 		requestBytes: cfg.RequestBytes,
+		checkServing: cfg.CheckServing,
 		conns:        map[*connection]struct{}{},
 		stallLogs:    loglimit.Limiter{Interval: time.Minute},
 	}
@@ -279,7 +282,12 @@ func (s *guardedStream) SendMsg(m any) error {
 func (g *guard) run(ctx context.Context, c *call, handler func() error) (err error) {
 	timer := g.metrics.forMethod(c.method).start()
 	if err = c.start(ctx); err == nil {
-		err = handler()
+		if g.checkServing != nil && c.rule.permission.ActsForTenant() {
+			err = g.checkServing()
+		}
+		if err == nil {
+			err = handler()
+		}
 		c.finish()
 	}
 	timer.end(err)

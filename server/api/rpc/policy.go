@@ -105,7 +105,7 @@ var rules = map[string]rule{
 //     IDs on the Attach stream are looked up only in that attachment.
 //   - namespace_id must belong to the tenant.
 func (g *guard) scopeToTenant(c *call, m any) error {
-	if p := c.rule.permission; p != auth.UsePages && p != auth.ReadTenant && p != auth.WriteTenant {
+	if !c.rule.permission.ActsForTenant() {
 		return nil // the other methods are not scoped to a tenant
 	}
 

@@ -72,6 +72,8 @@ type Config struct {
 	MaxCallsInFlight int
 	RequestBytes     *auth.FairLimiter // the --request-memory limit, which the router API uses too
 
+	// CheckServing, if set, returns why the node must refuse the calls of engines and routers, or nil.
+	CheckServing func() error
 	// Stats optionally traces calls.
 	Stats stats.Handler
 	// OnRegister, if set, is called for each registered namespace with the engine's prefill rate in

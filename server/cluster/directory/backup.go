@@ -156,6 +156,7 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 	}
 	state.ReinstatePurges(purges)
 	state.FenceSessions(granted, d.cfg.Clock())
+	state.CancelScheduledRemovals()
 
 	// Raft needs the size in advance.
 	f, size, err := d.spool(state)

@@ -33,12 +33,37 @@ const (
 // The node can stop in any case.
 func (d *Directory) HandOverVote(ctx context.Context, incarnation ids.Incarnation) error {
 	d.isStopping.Store(true)
+	request := &kvtierv1.SetNodeState{
+		Node: d.cfg.ID[:], Incarnation: uint64(incarnation), StopPhase: dirstate.StopRequested,
+	}
+	return d.announceStop(ctx, request, func(rec *dirstate.Node) bool {
+		needsNoRelease := rec.NeverVotes && !d.Status().Voter
+		return rec.StopPhase == dirstate.StopReleased || (needsNoRelease && rec.Stopping())
+	})
+}
+
+// ScheduleRemoval asks the leader to remove this node after delay, unless it has joined again by then. See
+// dirstate.Node.RemoveAtMillis for what the caller must ensure first. It fails like HandOverVote, and may have taken
+// effect even then.
+func (d *Directory) ScheduleRemoval(ctx context.Context, incarnation ids.Incarnation, delay time.Duration) error {
+	request := &kvtierv1.SetNodeState{
+		Node: d.cfg.ID[:], Incarnation: uint64(incarnation), StopPhase: dirstate.StopRequested,
+		RemoveAfterMs: delay.Milliseconds(),
+	}
+	return d.announceStop(ctx, request, func(rec *dirstate.Node) bool { return rec.RemoveAtMillis != 0 })
+}
+
+// announceStop repeats request until isDone accepts the record of this incarnation in the local replica.
+func (d *Directory) announceStop(
+	ctx context.Context,
+	request *kvtierv1.SetNodeState,
+	isDone func(*dirstate.Node) bool,
+) error {
 	for {
 		rec, status := d.nodeRecord(d.cfg.ID), d.Status()
-		needsNoRelease := rec.NeverVotes && !status.Voter
-		isSafe := rec.StopPhase == dirstate.StopReleased || (needsNoRelease && rec.Stopping())
+		hasJoined := uint64(rec.Incarnation) == request.GetIncarnation()
 		switch {
-		case status.Replicas <= 1 || (rec.Incarnation == incarnation && isSafe):
+		case status.Replicas <= 1 || (hasJoined && isDone(&rec)):
 			return nil
 		case d.Err() != nil || status.StallReason != "":
 			return fmt.Errorf("the directory replica is not working: %w", paging.ErrUnavailable)
@@ -50,7 +75,7 @@ func (d *Directory) HandOverVote(ctx context.Context, incarnation ids.Incarnatio
 
 		// Repeat the request whatever its result, because each one wakes the current leader.
 		requestCtx, cancel := context.WithTimeout(ctx, stopRequestTimeout)
-		_, _ = d.proposeOnce(requestCtx, stopCommand(d.cfg.ID, incarnation, dirstate.StopRequested))
+		_, _ = d.proposeOnce(requestCtx, stopCommand(request))
 		cancel()
 
 		select {
@@ -89,15 +114,17 @@ func (d *Directory) release(waiting []dirstate.Node, includeVoters bool) {
 		if !includeVoters && slices.Contains(d.Status().VoterIDs, node.ID) {
 			continue
 		}
-		if _, err := d.ProposeAsLeader(ctx, stopCommand(node.ID, node.Incarnation, dirstate.StopReleased)); err != nil {
+		change := &kvtierv1.SetNodeState{
+			Node: node.ID[:], Incarnation: uint64(node.Incarnation), StopPhase: dirstate.StopReleased,
+		}
+		if _, err := d.ProposeAsLeader(ctx, stopCommand(change)); err != nil {
 			return // the next review tries again
 		}
 	}
 }
 
 // stopCommand returns an encoded, idempotent command that advances a node's stop.
-func stopCommand(node ids.NodeID, incarnation ids.Incarnation, phase kvtierv1.StopPhase) []byte {
-	change := &kvtierv1.SetNodeState{Node: node[:], Incarnation: uint64(incarnation), StopPhase: phase}
+func stopCommand(change *kvtierv1.SetNodeState) []byte {
 	command := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: change}}
 	encoded, _ := proto.Marshal(command) // never fails
 	return encoded

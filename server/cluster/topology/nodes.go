@@ -30,6 +30,8 @@ type NodeRecord struct {
 	Cordoned    bool          // drained or being drained
 	Removed     bool          // permanently removed, even if gossip still lists it
 	Responsive  bool          // recently responded to Raft, which overrides gossip
+	Voter       bool          // holds a vote in the directory
+	RemovalDue  bool          // has announced its stop, and asked to be removed by now
 }
 
 // NodeTimeouts determines when the leader acts on a failed node.
@@ -48,13 +50,14 @@ const (
 	MarkUp NodeActionKind = iota + 1
 	MarkDown
 	MarkDeparted
+	Remove
 	DropClaims
 	Forget
 )
 
 // String is the lower-case name used in logs.
 func (k NodeActionKind) String() string {
-	return [...]string{"none", "up", "down", "left", "claims dropped", "forgotten"}[k]
+	return [...]string{"none", "up", "down", "left", "removed", "claims dropped", "forgotten"}[k]
 }
 
 // NodeAction is a change that the leader should make to a node's record.
@@ -138,6 +141,10 @@ func nextNodeAction(r *NodeRecord, m Member, self bool, timeouts NodeTimeouts) N
 		return MarkUp
 	case alive:
 		return 0
+	case r.RemovalDue && !r.Voter:
+		// A stopped node keeps its vote only if no other can take it. Removing it would reduce the number of voters,
+		// which is the operator's decision.
+		return Remove
 	case inService && m.Left:
 		return MarkDeparted
 	case inService && (cutOff || (m.AbsentFor >= timeouts.DownAfter && !r.Responsive)):

@@ -21,6 +21,8 @@ import (
 //	claims N           the directory lists N blocks on the node
 //	drained            the node has been drained
 //	removed            an operator has removed the node
+//	removal-due        the node has announced its stop, and asked to be removed by now
+//	voter              the node holds a vote
 //	responsive         the node responds to Raft
 //	absent DURATION    gossip has not seen the node for this long
 //	left               the node has announced its departure
@@ -63,6 +65,10 @@ func TestNodes(t *testing.T) {
 					record.Cordoned = true
 				case "removed":
 					record.Removed = true
+				case "removal-due":
+					record.RemovalDue = true
+				case "voter":
+					record.Voter = true
 				case "responsive":
 					record.Responsive = true
 				case "claims":

@@ -83,6 +83,7 @@ type Config struct {
 	Name               string        `yaml:"name"`
 	Bootstrap          bool          `yaml:"bootstrap"`
 	NeverVote          bool          `yaml:"never-vote"`
+	RemoveAfterStop    time.Duration `yaml:"remove-after-stop"`
 	Join               string        `yaml:"join"` // comma-separated peer addresses
 	PeerListen         string        `yaml:"peer-listen"`
 	PeerAdvertise      string        `yaml:"peer-advertise"`

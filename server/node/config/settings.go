@@ -68,6 +68,9 @@ func (c *Config) Settings() (all []Setting) {
 		"advertised gossip `ip:port` (default: --gossip-listen, or its port on the --peer-advertise host)")
 	f.BoolVar(&c.NeverVote, "never-vote", c.NeverVote,
 		"keep this node from becoming a Raft voter, because it may vanish at any time, like a spot instance")
+	f.DurationVar(&c.RemoveAfterStop, "remove-after-stop", c.RemoveAfterStop,
+		"declare that this node's storage ends with its server, so the cluster removes it this long after a clean "+
+			"stop; 0 is never")
 	f.BoolVar(&c.Bootstrap, "bootstrap", c.Bootstrap,
 		"create a loopback cluster without kvtier cluster init; ignored if the node is a member of one")
 

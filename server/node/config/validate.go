@@ -300,6 +300,9 @@ func (c *Config) validateCluster(p *problems) {
 	if c.ClaimsGrace < time.Second || c.ClaimsGrace > maxClaimsGrace {
 		p.add("claims-grace", "%v: want 1s to %v", c.ClaimsGrace, maxClaimsGrace)
 	}
+	if c.RemoveAfterStop != 0 && c.RemoveAfterStop < time.Second {
+		p.add("remove-after-stop", "%v: want 0, or at least 1s", c.RemoveAfterStop)
+	}
 	if c.ElectionTimeout < minElectionTimeout || c.ElectionTimeout > maxFailureTimeout {
 		p.add("election-timeout", "%v: want %v to %v", c.ElectionTimeout, minElectionTimeout, maxFailureTimeout)
 	}

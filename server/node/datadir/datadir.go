@@ -25,6 +25,7 @@ const (
 	PurgeFile       = "purges.json"       // the purges that the node has applied
 	WriteBudgetFile = "write-budget.json" // recent writes to each disk
 	TenantsMarker   = "had-tenants"       // exists once the node has had tenants
+	StopMarker      = "announced-stop"    // exists while the cluster may remove the node by itself
 	StoreEpochFile  = "store-epoch"       // the cluster's latest epoch in the object store
 	AliasFile       = "aliases.json"      // other names of models
 	EvictionFile    = "eviction.json"     // statistics of the eviction policies
@@ -143,7 +144,7 @@ func isOwnEntry(name string) bool {
 	files := []string{
 		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix,
 		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile, TenantsMarker, StoreEpochFile, AliasFile, EvictionFile,
-		GrantFile,
+		GrantFile, StopMarker,
 	}
 	return slices.Contains(dirs, name) ||
 		slices.ContainsFunc(files, func(file string) bool { return name == file || atomicfile.IsTemp(name, file) })

@@ -322,6 +322,13 @@ func (m *Manager) List() paging.PurgeList {
 	return m.list
 }
 
+// IsSaved reports whether the purges that this node has applied would survive a restart.
+func (m *Manager) IsSaved() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.saveErr == nil
+}
+
 // applyLocked applies and saves list if it differs from the current one, and retries an earlier
 // save that failed. saveMu must be held.
 func (m *Manager) applyLocked(list paging.PurgeList) error {

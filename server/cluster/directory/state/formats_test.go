@@ -47,6 +47,7 @@ var frozenCommands = []string{
 	`remove_node {node: $A incarnation: 1 requester: "o"}`,
 	`finalize_version {version: 1 requester: "o"}`,
 	`tick {digest: true}`,
+	`set_node_state {node: "successor's ID.." incarnation: 1 stop_phase: STOP_PHASE_REQUESTED remove_after_ms: 8}`,
 }
 
 // Replicas of two releases apply one log, so the effect of each command is a format too.

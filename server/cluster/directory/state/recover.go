@@ -23,6 +23,7 @@ func (s *State) HighestEpoch() uint64 {
 // returns the new epoch of all sessions.
 func (s *State) Recover(requester string, lastIndex uint64, now time.Time) (epoch uint64) {
 	epoch = s.FenceSessions(0, now)
+	s.CancelScheduledRemovals()
 	s.audit(requester, "cluster recovered", "directory",
 		fmt.Sprintf("kept the log up to index %d; sessions continue at epoch %d", lastIndex, epoch))
 	return epoch

@@ -50,6 +50,22 @@ func (s *State) removeOnRequest(c *kvtierv1.RemoveNode) Result {
 	return OK
 }
 
+// ScheduledRemovalCommand returns the command with which the leader removes a node at its RemoveAtMillis, as an
+// operator would. It has no effect if the node has joined again since, because that raises its incarnation.
+func ScheduledRemovalCommand(id ids.NodeID, incarnation ids.Incarnation) *kvtierv1.DirectoryCommand {
+	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNode{
+		RemoveNode: &kvtierv1.RemoveNode{Node: id[:], Incarnation: uint64(incarnation), Requester: clusterRequester},
+	}}
+}
+
+// CancelScheduledRemovals is for a state that has been restored or recovered. A node may have joined again in the
+// part of the log that is lost, and may now be serving while it is cut off.
+func (s *State) CancelScheduledRemovals() {
+	for _, n := range s.nodes {
+		n.RemoveAtMillis = 0
+	}
+}
+
 // NodeRemoved reports whether a node has been removed or replaced, and its record still exists.
 func (s *State) NodeRemoved(id ids.NodeID) bool {
 	n := s.nodes[id]

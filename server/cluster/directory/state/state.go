@@ -60,6 +60,10 @@ type Node struct {
 	NeverVotes bool
 	StopPhase  kvtierv1.StopPhase
 
+	// RemoveAtMillis is when the leader may remove the node, or 0. It is set only if this incarnation has stopped
+	// serving, and has made sure that no later one serves before it has joined.
+	RemoveAtMillis int64
+
 	number  uint16               // a compact stand-in for ID in the claim table
 	digests *[BucketCount]uint64 // hash of the node's claims in each bucket
 }
@@ -228,6 +232,7 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 		n.Incarnation = inc
 		n.Sequence = 0
 		n.MissedBatch = n.Claims > 0
+		n.RemoveAtMillis = 0
 	}
 
 	n.Release = max(release.Version(c.GetRelease()), release.First)
@@ -304,6 +309,9 @@ func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
 	}
 	if phase := c.GetStopPhase(); phase == StopRequested || phase == StopReleased {
 		n.StopPhase = max(n.StopPhase, phase) // a request may be repeated after the release
+		if c.GetRemoveAfterMs() > 0 && n.RemoveAtMillis == 0 {
+			n.RemoveAtMillis = s.nowMillis + c.GetRemoveAfterMs()
+		}
 		return OK
 	}
 

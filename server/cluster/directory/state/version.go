@@ -22,6 +22,8 @@ import (
 var addedIn = map[protoreflect.FullName]release.Version{
 	"kvtier.v1.SetPlanState.left": release.DrainByOffers,
 	"kvtier.v1.PlanRecord.left":   release.DrainByOffers,
+
+	"kvtier.v1.SetNodeState.remove_after_ms": release.BindingStops,
 }
 
 // Version returns the cluster version.

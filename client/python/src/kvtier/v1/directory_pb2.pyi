@@ -253,16 +253,18 @@ class TierCapacity(_message.Message):
     def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class SetNodeState(_message.Message):
-    __slots__ = ("node", "incarnation", "state", "stop_phase")
+    __slots__ = ("node", "incarnation", "state", "stop_phase", "remove_after_ms")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     STOP_PHASE_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     node: bytes
     incarnation: int
     state: NodeState
     stop_phase: StopPhase
-    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[NodeState, str]] = ..., stop_phase: _Optional[_Union[StopPhase, str]] = ...) -> None: ...
+    remove_after_ms: int
+    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[NodeState, str]] = ..., stop_phase: _Optional[_Union[StopPhase, str]] = ..., remove_after_ms: _Optional[int] = ...) -> None: ...
 
 class RemoveNode(_message.Message):
     __slots__ = ("node", "requester", "incarnation")
@@ -774,7 +776,7 @@ class SnapshotHeader(_message.Message):
     def __init__(self, version: _Optional[int] = ..., now_unix_ms: _Optional[int] = ..., applied: _Optional[int] = ..., log_index: _Optional[int] = ..., log_term: _Optional[int] = ..., max_claims: _Optional[int] = ..., closed_epoch: _Optional[int] = ..., purges: _Optional[_Iterable[_Union[PurgeRecord, _Mapping]]] = ...) -> None: ...
 
 class NodeRecord(_message.Message):
-    __slots__ = ("joined", "state", "since_unix_ms", "sequence", "gap", "number", "cordon", "removed", "successor", "stop_phase")
+    __slots__ = ("joined", "state", "since_unix_ms", "sequence", "gap", "number", "cordon", "removed", "successor", "stop_phase", "remove_at_unix_ms")
     JOINED_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SINCE_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
@@ -785,6 +787,7 @@ class NodeRecord(_message.Message):
     REMOVED_FIELD_NUMBER: _ClassVar[int]
     SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     STOP_PHASE_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_AT_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     joined: JoinNode
     state: NodeState
     since_unix_ms: int
@@ -795,7 +798,8 @@ class NodeRecord(_message.Message):
     removed: bool
     successor: bytes
     stop_phase: StopPhase
-    def __init__(self, joined: _Optional[_Union[JoinNode, _Mapping]] = ..., state: _Optional[_Union[NodeState, str]] = ..., since_unix_ms: _Optional[int] = ..., sequence: _Optional[int] = ..., gap: bool = ..., number: _Optional[int] = ..., cordon: _Optional[_Union[Cordon, str]] = ..., removed: bool = ..., successor: _Optional[bytes] = ..., stop_phase: _Optional[_Union[StopPhase, str]] = ...) -> None: ...
+    remove_at_unix_ms: int
+    def __init__(self, joined: _Optional[_Union[JoinNode, _Mapping]] = ..., state: _Optional[_Union[NodeState, str]] = ..., since_unix_ms: _Optional[int] = ..., sequence: _Optional[int] = ..., gap: bool = ..., number: _Optional[int] = ..., cordon: _Optional[_Union[Cordon, str]] = ..., removed: bool = ..., successor: _Optional[bytes] = ..., stop_phase: _Optional[_Union[StopPhase, str]] = ..., remove_at_unix_ms: _Optional[int] = ...) -> None: ...
 
 class NamespaceRecord(_message.Message):
     __slots__ = ("namespace", "since_unix_ms", "aliases")
