@@ -266,7 +266,10 @@ func TestWindowsSurviveARestartWithAFullDisk(t *testing.T) {
 				disk := tiertest.NewMap(4 * mib)
 				open(disk)
 				w.addTraffic(160)
-				time.Sleep(time.Minute) // the disk records the last use only in seconds
+
+				// The disk records the last use only in seconds, and the traffic replaces all of its pages in about
+				// one. Without a pause, the prompt would look as old as the next victims after the restart.
+				time.Sleep(time.Second)
 				w.request(64, 16, 32, 48)
 				w.retain(16, paging.Retention{Priority: 50})
 				w.fork(32)
