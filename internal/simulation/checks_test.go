@@ -161,6 +161,44 @@ func (w *world) checkQuorumAfterStop(m *machine, drainBegan time.Time) {
 	w.fail("unsafe-stop", "no quorum after the drain and stop of %s", m)
 }
 
+// checkOwnsNoSession: a drain moves all sessions, unless no other node is in service.
+func (w *world) checkOwnsNoSession(drained *process) {
+	mayBeLast := !slices.ContainsFunc(w.members(), func(m *machine) bool {
+		return len(w.history.around(time.Now()).on(m)) == 0
+	})
+	if w.hasBucket && mayBeLast {
+		return
+	}
+	for _, s := range w.sessions {
+		// Some replicas may lag, but not the one that has reported the drain's end.
+		hasMoved := slices.ContainsFunc(w.serving(), func(p *process) bool { return !drained.isOwner(p.sessionRecord(s)) })
+		if !hasMoved {
+			w.fail("drained-node", "%s still owns %s", drained, s.name)
+		}
+	}
+}
+
+// checkRemoved: the cluster removes a node that has stopped with remove-after-stop, and records that. Another incident
+// may keep the node from announcing its stop or from handing over its vote; the result is then an error.
+func (w *world) checkRemoved(m *machine, stopped time.Time) error {
+	isRemoval := func(record *kvtierv1.AuditRecord) bool {
+		return record.GetAction() == "node removed" && strings.Contains(record.GetSubject(), m.name)
+	}
+	for deadline := time.Now().Add(removalDelay + 15*time.Second); time.Now().Before(deadline); time.Sleep(time.Second) {
+		records, err := w.anyProcess().admin.Audit(w.ctx, stopped, 0)
+		if err == nil && slices.ContainsFunc(records, isRemoval) {
+			return nil
+		}
+	}
+
+	// The stop itself is one incident.
+	incidents := slices.Concat(w.history.around(stopped), w.history.with(skewsClock))
+	if len(incidents) == 1 {
+		w.fail("removal", "%s has announced its stop, but was not removed", m)
+	}
+	return fmt.Errorf("%s was not removed: %v", m, incidents)
+}
+
 // commits reports whether the node gets an entry committed.
 func (p *process) commits() bool {
 	node := p.inside.Cluster.Node()
@@ -183,6 +221,7 @@ func (w *world) checkInvariants() {
 		w.observe()
 		w.checkQuotas()
 		w.checkVoterCount()
+		w.checkNoSilentNodeIsRemoved()
 	}
 }
 
@@ -315,6 +354,29 @@ func (w *world) checkQuotas() {
 	}
 }
 
+// checkNoSilentNodeIsRemoved: a node that was killed or is cut off stays a member.
+func (w *world) checkNoSilentNodeIsRemoved() {
+	for _, observer := range w.serving() {
+		node := observer.inside.Cluster.Node()
+		if node == nil {
+			continue
+		}
+		var records []dirstate.Node
+		node.Directory().Read(func(state *dirstate.State) { records = state.AllNodes() })
+		for _, m := range w.members() {
+			p := m.process
+			if p == nil || p.isWiped || p.mayBeRemoved {
+				continue
+			}
+			for _, record := range records {
+				if record.ID == p.inside.NodeID && record.Incarnation == p.incarnation && record.Removed {
+					w.fail("removal", "%s was removed without having asked for it", m)
+				}
+			}
+		}
+	}
+}
+
 // checkVoterCount: draining and restarting one node at a time never leaves a single voter.
 func (w *world) checkVoterCount() {
 	isDisturbed := len(w.history.outages()) > 0
@@ -407,6 +469,7 @@ func (w *world) checkHealed() {
 	w.await("plans-end", w.checkNoPlans)
 	for _, s := range w.sessions {
 		w.await("session-stuck", func() error { return w.appendTo(s) })
+		w.await("migration-ends", func() error { return w.checkSessionIsActive(s) })
 		w.await("session-hashes", func() error { return w.checkHashes(s) })
 		w.await("mirror", func() error { return w.checkMirror(s) })
 	}
@@ -460,6 +523,15 @@ func (w *world) checkNoPlans() error {
 		return fmt.Errorf("still running: %v", plans)
 	}
 	return err
+}
+
+func (w *world) checkSessionIsActive(s *session) error {
+	for _, p := range w.serving() {
+		if state := p.sessionRecord(s).GetState(); state != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+			return fmt.Errorf("%s is in %v on %s", s.name, state, p)
+		}
+	}
+	return nil
 }
 
 // checkHashes: all nodes agree on the session's owner and hashes.

@@ -35,6 +35,7 @@ const (
 	rootDir = "/proc/self/cwd"
 
 	operatorToken = "operator-token-0123456789"
+	removalDelay  = 3 * time.Second
 	maxStall      = 400 * time.Millisecond
 )
 
@@ -48,7 +49,6 @@ type machine struct {
 	process   *process // the latest one that has started, or nil
 
 	isRetired   bool // it is gone for good
-	isStopped   bool // a fault or an operator has stopped it, and will start it again
 	hasOperator bool // an operator works on it, and the others leave it alone
 	isDrained   bool // a drain has succeeded, and nobody has tried to undrain it since
 
@@ -72,10 +72,13 @@ type process struct {
 	*machine
 	phase   phase
 	dir     string
-	isWiped bool // its identity is gone with its disks
 	sockets *sockets
 	signal  context.CancelFunc // as SIGTERM
 	done    chan struct{}      // closed when Serve has returned
+
+	incarnation  ids.Incarnation // counts the starts since the machine was wiped
+	isWiped      bool            // its identity is gone with its disks
+	mayBeRemoved bool            // it has stopped cleanly, with remove-after-stop
 
 	admin   *admin.Client
 	engines map[*namespace]*client.Client
@@ -132,6 +135,9 @@ func (m *machine) config() config.Config {
 		cfg.Tenants[i].Tokens = []config.Token{{Secret: engineToken(tenant.Name), Role: "engine"}}
 	}
 	cfg.Tenants[0].Tokens = append(cfg.Tenants[0].Tokens, config.Token{Secret: operatorToken, Role: "operator"})
+	if m.w.isEphemeral {
+		cfg.RemoveAfterStop = removalDelay
+	}
 	if m.w.hasBucket {
 		cfg.ObjectStore, cfg.ObjectStoreBytes = "s3://simulation/cache", 16<<20
 	}
@@ -150,6 +156,11 @@ func (m *machine) start() {
 		sockets: &sockets{network: w.network, machine: m.index},
 		done:    make(chan struct{}),
 		engines: map[*namespace]*client.Client{},
+	}
+
+	p.incarnation = 1
+	if previous := m.process; previous != nil && !previous.isWiped {
+		p.incarnation = previous.incarnation + 1
 	}
 
 	drivers := servertest.Drivers()
@@ -174,7 +185,7 @@ func (m *machine) start() {
 		err := node.Serve(ctx)
 		w.checkExit(p, err)
 	}()
-	p.phase, m.process, m.isStopped = phaseServing, p, false
+	p.phase, m.process = phaseServing, p
 }
 
 func (p *process) isServing() bool { return p != nil && p.phase == phaseServing }
@@ -219,7 +230,10 @@ func (p *process) voters() []ids.NodeID {
 
 // terminate shuts the server down and waits for its exit.
 func (p *process) terminate() {
-	p.phase, p.isStopped = phaseStopping, true
+	p.phase, p.mayBeRemoved = phaseStopping, p.w.isEphemeral
+	if p.mayBeRemoved {
+		p.isDrained = false // a removal ends the cordon
+	}
 	p.signal()
 	<-p.done
 	p.exit()
@@ -251,7 +265,7 @@ func (p *process) abandon() {
 
 func (p *process) exit() {
 	p.voters()
-	p.phase, p.isStopped = phaseExited, true
+	p.phase = phaseExited
 	p.sockets.closeAll()
 	go p.admin.Close()
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/client"
@@ -43,6 +44,7 @@ var operatorOperations = []operation{
 	{"purge", purgeTenant},
 	{"add-node", addNode},
 	{"replace-node", replaceNode},
+	{"scale-away", scaleAway},
 }
 
 const (
@@ -347,6 +349,7 @@ func (w *world) drainAndStop(m *machine, stop func(*process)) error {
 
 	w.logf("stop %s after its drain", m)
 	w.observe()
+	w.checkOwnsNoSession(p)
 	stop(p)
 	for _, g := range w.grants {
 		delete(g.held, m)
@@ -537,6 +540,45 @@ func replaceNode(w *world) error {
 		})
 		return nil
 	})
+}
+
+// scaleAway stops a server without a drain, as an autoscaler does, and waits for its removal. The server then returns
+// after all, at first without a network, and its engines ask for what has been purged meanwhile.
+func scaleAway(w *world) error {
+	m := pick(w.members()...)
+	if !w.isEphemeral || len(w.members()) <= 3 || m.hasOperator || !m.process.isServing() {
+		return errSkipped
+	}
+	m.hasOperator = true
+	defer func() { m.hasOperator = false }()
+
+	q := pick(w.namespaces...).newPrompt(turnBlocks)
+	if err := m.process.save(q, 0, q.blocks, true /* isLocal */); err != nil {
+		return err
+	}
+	began := time.Now()
+	restart := w.inject(terminateFault, m)
+	if restart == nil {
+		return errSkipped
+	}
+	if err := w.checkRemoved(m, began); err != nil {
+		restart()
+		return err
+	}
+
+	// The purge may have to wait for this node, if another fault makes its vote necessary again.
+	var purging sync.WaitGroup
+	defer purging.Wait()
+	purging.Go(func() { w.purge(q.ns.Tenant) })
+	time.Sleep(5 * time.Second)
+
+	reconnect := w.inject(isolateFault, m)
+	restart()
+	w.count("operation load", m.process.load(q, q.blocks))
+	reconnect()
+	w.await("ready", m.checkReady)
+	w.count("operation load", m.process.load(q, q.blocks))
+	return nil
 }
 
 // isListed reports whether "kvtier nodes" may still show m on some node.

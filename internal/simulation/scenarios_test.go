@@ -2,8 +2,304 @@
 
 package simulation
 
+import (
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
 const randomScenario = "random"
 
+// A scenario is a script of operations and faults, under the same checks as a random run. Any change to the code gives
+// a seed another run, so a sequence that must stay tested belongs here. The seed still decides the details.
 var scenarios = map[string]func(*world){
-	randomScenario: runRandom,
+	randomScenario:           runRandom,
+	"rolling-upgrade":        rollingUpgrade,
+	"rolling-wipe":           rollingWipe,
+	"wipe-drained":           wipeDrainedRepeatedly,
+	"repeated-drain":         repeatDrainWithoutQuorum,
+	"drain-beside-shutdown":  drainBesideShutdown,
+	"scale-in":               scaleIn,
+	"scale-away":             scaleAwayAndReturn,
+	"fault-during-drain":     faultDuringDrain,
+	"fault-during-migration": faultDuringMigration,
+	"leader-cut-off":         cutOffLeader,
+}
+
+func TestScenarios(t *testing.T) {
+	for _, name := range slices.Sorted(maps.Keys(scenarios)) {
+		if name == randomScenario {
+			continue
+		}
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			j := job{Scenario: name}
+			if r := j.run(t.Context()); r.Violation != "" {
+				t.Errorf("%s\nreplay: %s", r.Violation, j.replayCommand())
+			}
+		})
+	}
+}
+
+// The bugs are failpoints of internal/check/failpoint/overlay.
+func TestPlantedBugsAreCaught(t *testing.T) {
+	const maxSeeds = 100
+	for _, planted := range []struct{ bug, scenario, check string }{
+		{"drain-skips-grants", randomScenario, "grant-lost"},
+		{"purge-keeps-pages", randomScenario, "purge"},
+		{"ignore-max-age", randomScenario, "max-age"},
+		{"skip-disk-checksum", randomScenario, "wrong-page"},
+		{"drop-claim-releases", randomScenario, "claims"},
+		{"mirror-copies-nothing", randomScenario, "mirror"},
+		{"backup-drops-hashes", "rolling-wipe", "session-lost"},
+		{"drain-ignores-quorum", "repeated-drain", "unsafe-stop"},
+		{"serve-after-removal", "scale-away", "purge"},
+		{"slow-elections", "leader-cut-off", "no-commit"},
+		{"skip-drain-copy", "fault-during-drain", "pages-lost"},
+		{"forget-migrations", "fault-during-migration", "migration-ends"},
+	} {
+		t.Run(planted.bug, func(t *testing.T) {
+			t.Parallel()
+			for seed := range uint64(maxSeeds) {
+				j := job{Seed: seed, Scenario: planted.scenario, Bug: planted.bug}
+				violation := j.run(t.Context()).Violation
+				t.Logf("%s: %.200q", j.replayCommand(), violation)
+				if strings.HasPrefix(violation, planted.check+":") {
+					return
+				}
+			}
+			t.Errorf("the check %q has missed it in %d seeds", planted.check, maxSeeds)
+		})
+	}
+}
+
+// promise has engines append to sessions and obtain grants, all over the cluster.
+func (w *world) promise() {
+	for range 2 * maxSessions {
+		w.count("operation append", appendTurn(w))
+	}
+	for _, p := range w.serving() {
+		w.count("operation grant", p.grant(pick(w.namespaces...).newPrompt(2*turnBlocks), time.Minute))
+	}
+}
+
+// expect fails the run if a step of a scenario has failed.
+func (w *world) expect(err error) {
+	if err != nil {
+		w.fail("scenario", "%v", err)
+	}
+}
+
+func (w *world) leader() *machine {
+	for {
+		if p := w.anyProcess(); p.isLeader() {
+			return p.machine
+		}
+		time.Sleep(10 * time.Millisecond)
+	}
+}
+
+// rollingUpgrade follows the runbook. Three nodes keep three voters throughout.
+func rollingUpgrade(w *world) {
+	w.form(shape{machines: 3})
+	for _, m := range w.members() {
+		w.promise()
+		w.expect(w.maintain(m, func(m *machine) error {
+			w.expect(w.drainAndStop(m, (*process).terminate))
+			time.Sleep(15 * time.Second)
+			if voters := len(w.anyProcess().voters()); voters != 3 {
+				w.fail("voters", "%d while %s is stopped", voters, m)
+			}
+			m.start()
+			w.await("ready", m.checkReady)
+			return nil
+		}))
+	}
+}
+
+// rollingWipe replaces every node, and waits only for its readiness. That must lose no append, so the wipes do not
+// count as faults, which could excuse a loss.
+func rollingWipe(w *world) {
+	w.form(shape{machines: 3, isSlow: oneIn(2)})
+	for range 2 * maxSessions {
+		w.count("operation append", appendTurn(w))
+	}
+	w.await("health", w.checkHealthy)
+	for _, m := range w.members() {
+		m.process.wipe()
+		m.start()
+		w.await("ready", func() error {
+			w.count("operation append", w.appendTo(w.sessions[0]))
+			return m.checkReady()
+		})
+	}
+}
+
+// wipeDrainedRepeatedly wipes drained nodes on an overloaded machine with a stalling network. Each must become ready.
+func wipeDrainedRepeatedly(w *world) {
+	w.form(shape{machines: 3, isSlow: true})
+	w.promise()
+	for range 15 {
+		var stall sync.WaitGroup
+		stall.Go(func() {
+			pause(4 * time.Second)
+			w.injectRandom(isolateFault, pick(time.Second/4, 2*time.Second))
+		})
+		w.count("operation drain-and-wipe", drainAndWipe(w))
+		stall.Wait()
+	}
+}
+
+// repeatDrainWithoutQuorum drains a node again after another voter has died.
+func repeatDrainWithoutQuorum(w *world) {
+	w.form(shape{machines: 3})
+	w.expect(w.maintain(w.fleet[2], func(m *machine) error {
+		w.expect(w.drain(m))
+		repair := w.inject(killFault, w.fleet[1])
+		defer repair()
+		time.Sleep(2 * time.Second)
+
+		// The drain may fail, or it may leave the vote to the last node. drainAndStop checks that either is true.
+		if err := w.drainAndStop(m, (*process).kill); err == nil {
+			m.start()
+		}
+		return nil
+	}))
+}
+
+// drainBesideShutdown stops a peer at about the moment at which a drain looks for targets.
+func drainBesideShutdown(w *world) {
+	w.form(shape{machines: 5, isSlow: true})
+	for range 5 {
+		w.promise()
+		var drain sync.WaitGroup
+		drain.Go(func() { w.count("operation drain-and-restart", drainAndRestart(w)) })
+		pause(time.Second / 2)
+		if repair := w.inject(terminateFault, pick(w.members()...)); repair != nil {
+			time.Sleep(3 * time.Second)
+			repair()
+		}
+		drain.Wait()
+	}
+}
+
+// scaleIn drains and stops all nodes but one, and removes them only at the end.
+func scaleIn(w *world) {
+	w.form(shape{machines: pick(3, 4, 5, 7), isSlow: oneIn(2)})
+	w.promise()
+	for _, m := range w.fleet[1:] {
+		w.beginIncident("drain", drainsNode, m)
+		w.expect(w.drainAndStop(m, (*process).terminate))
+		m.isRetired = true
+		pause(pick(time.Millisecond, 15*time.Second))
+	}
+	for _, m := range w.fleet[1:] {
+		_, err := w.anyProcess().admin.RemoveNode(w.ctx, m.name)
+		w.expect(err)
+	}
+}
+
+// scaleAwayAndReturn lets one server return after its removal, and another stay away. No operator helps.
+func scaleAwayAndReturn(w *world) {
+	w.form(shape{machines: 4, diskPercent: 100, isEphemeral: true, hasBucket: oneIn(3)})
+	w.promise()
+	w.expect(scaleAway(w))
+
+	m := pick(w.members()...)
+	w.inject(terminateFault, m)
+	stop := w.history[len(w.history)-1]
+	w.excuseGrants(stop, func(*grant) bool { return true })
+	m.isRetired, stop.ended = true, time.Now()
+	w.cutOff(m)
+	w.purge(mainTenant)
+}
+
+// slowCopy is a rate at which the copy of a session from longSession takes seconds.
+const slowCopy = 64 << 10
+
+// longSession returns a new session whose pages are on its owner's disk.
+func (w *world) longSession() *session {
+	s := newSession(w.namespaces[0])
+	s.isMirrored = false
+	w.sessions = append(w.sessions, s)
+	for s.prompt.blocks < 12*turnBlocks {
+		w.await("session-stuck", func() error { return w.appendTo(s) })
+	}
+	engine := must(s.owner.process.engine(s.prompt.ns))
+	must(engine.Demote(w.ctx, s.prompt.ns.id, s.prompt.hashes(s.prompt.blocks), client.TierRAM))
+	time.Sleep(2 * time.Second)
+	return s
+}
+
+// interruptCopies runs transfer for each of several faults of its source, its target and the leader.
+func (w *world) interruptCopies(transfer func(s *session, target *machine)) {
+	w.form(shape{machines: 3, diskPercent: 100})
+	for _, f := range []fault{killFault, isolateFault} {
+		for role := range 3 {
+			s := w.longSession()
+			target := w.fleet[(s.owner.index+1)%len(w.fleet)]
+			victim := []*machine{s.owner, target, w.leader()}[role]
+
+			var running sync.WaitGroup
+			running.Go(func() { transfer(s, target) })
+			time.Sleep(time.Second / 2)
+			repair := w.inject(f, victim)
+			time.Sleep(pick(3*time.Second, 12*time.Second))
+			repair()
+			running.Wait()
+
+			w.await("health", w.checkHealthy)
+			w.await("session-stuck", func() error { return w.appendTo(s) })
+			if s.prompt.blocks <= 12*turnBlocks {
+				w.fail("session-lost", "%s has %d blocks after a single fault", s.name, s.prompt.blocks)
+			}
+		}
+	}
+}
+
+// faultDuringDrain: with ample space, a drain that is repeated until it succeeds moves all pages.
+func faultDuringDrain(w *world) {
+	w.interruptCopies(func(s *session, target *machine) {
+		w.expect(w.maintain(s.owner, func(m *machine) error {
+			options := admin.PlanOptions{NodeBytesPerSecond: slowCopy}
+			target.process.admin.Drain(w.within(2*time.Second), m.name, options, false /* dryRun */, ignoreProgress)
+			w.await("drain-fails", func() error { return w.drain(m) })
+
+			// A drained node has withdrawn its claims, so the pages must come from the others.
+			w.await("pages-lost", func() error { return target.process.load(s.prompt, s.prompt.blocks) })
+			return nil
+		}))
+	})
+}
+
+// faultDuringMigration: a migration ends, with one owner that hits all pages.
+func faultDuringMigration(w *world) {
+	w.interruptCopies(func(s *session, target *machine) {
+		request := client.MigrateRequest{Session: s.name, Tenant: mainTenant, To: target.name, MaxBytesPerSecond: slowCopy}
+		_, err := w.anyProcess().admin.MigrateSession(w.within(patience), request,
+			func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {})
+		w.count("operation migrate", err)
+		w.await("migration-ends", func() error { return w.checkSessionIsActive(s) })
+		w.await("pages-lost", func() error { return w.route(s).load(s.prompt, s.prompt.blocks) })
+	})
+}
+
+// cutOffLeader breaks the leader's links in each way, for longer than the majority may fail to commit.
+func cutOffLeader(w *world) {
+	w.form(shape{machines: pick(3, 5)})
+	for _, f := range faults {
+		if f.effect == cutsLinks || f.effect == stallsLog {
+			w.promise()
+			repair := w.inject(f, w.leader())
+			time.Sleep(maxTimeToCommit + 10*time.Second)
+			repair()
+		}
+	}
 }

@@ -50,6 +50,7 @@ type shape struct {
 	diskPercent int  // the chance that a machine has a cache disk
 	hasBucket   bool // all nodes share an object store
 	isFull      bool // the caches are filled first
+	isEphemeral bool // all nodes have the setting remove-after-stop
 	isSlow      bool // a goroutine of a server may stall whenever it logs
 }
 
@@ -114,6 +115,7 @@ func runRandom(w *world) {
 		diskPercent: pick(0, 50, 100),
 		hasBucket:   oneIn(3),
 		isFull:      !oneIn(3),
+		isEphemeral: oneIn(3),
 		isSlow:      oneIn(3),
 	})
 

@@ -33,7 +33,7 @@ func main() {
 		selected = nextPatches
 	}
 	if *simulation {
-		selected = slices.Concat(patches, simulationPatches)
+		selected = slices.Concat(patches, simulationPatches, plantedBugs)
 	}
 
 	sources, err := applyPatches(".", selected)

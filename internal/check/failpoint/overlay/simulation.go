@@ -158,6 +158,55 @@ var simulationPatches = []patch{
 	},
 }
 
+// plantedBugs are those that only the simulation uses. Its TestPlantedBugsAreCaught names the check for each.
+var plantedBugs = []patch{
+	{
+		file:        "server/sessions/drainrebalance/grants.go",
+		anchor:      "scanGrants() (blocks, absent []unreplicatedBlock) {",
+		replacement: `$0 if failpoint.On("drain-skips-grants") { return nil, nil }`,
+	},
+	{
+		file:        "server/sessions/drainrebalance/driver.go",
+		anchor:      "retired := d.r.directory().RetireVoter(toNodeID(p.GetNode()))",
+		replacement: `$0 || failpoint.On("drain-ignores-quorum")`,
+	},
+	{
+		file:        "tier/purge.go",
+		anchor:      "func (h *Hierarchy) SetPurges(list paging.PurgeList) {",
+		replacement: `$0 if failpoint.On("purge-keeps-pages") { return }`,
+	},
+	{
+		file:        "tier/age.go",
+		anchor:      "isExpired(b *block, now, leadSeconds uint32) bool {",
+		replacement: `$0 if failpoint.On("ignore-max-age") { return false }`,
+	},
+	{
+		file:        "server/sessions/hashstore_backup.go",
+		anchor:      "h.markWritten(req.GetSession())",
+		replacement: `$0; if failpoint.On("backup-drops-hashes") && rec.GetEpoch() == req.GetEpoch() { return nil }`,
+	},
+	{
+		file:        "server/sessions/migrator.go",
+		anchor:      "resume(rec *dirstate.Session, startup bool) {",
+		replacement: `$0 if failpoint.On("forget-migrations") { return }`,
+	},
+	{
+		file:        "server/sessions/mirror.go",
+		anchor:      "node ids.NodeID, from, to uint64) error {",
+		replacement: `$0 if failpoint.On("mirror-copies-nothing") { return nil }`,
+	},
+	{
+		file:        "server/stopfence.go",
+		anchor:      "f.isRaised.Store(dir.Has(datadir.StopMarker))",
+		replacement: `if !failpoint.On("serve-after-removal") { $0 }`,
+	},
+	{
+		file:        "server/cluster/directory/config.go",
+		anchor:      "rc.ShutdownOnRemove = false",
+		replacement: `$0; if failpoint.On("slow-elections") && !c.Bootstrap { rc.HeartbeatTimeout, rc.ElectionTimeout = time.Minute, time.Minute }`,
+	},
+}
+
 // addGoSources applies goPatches to the go command's standard library, and adds the results to sources under their
 // absolute paths.
 func addGoSources(sources map[string]string) error {
