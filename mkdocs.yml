@@ -84,6 +84,7 @@ nav:
       - design/architecture.md
       - design/tiering.md
       - design/failures.md
+      - design/simulation.md
       - design/locking.md
       - design/vllm-connector.md
       - design/engine-interfaces.md

@@ -61,7 +61,7 @@ func TestPlantedBugsAreCaught(t *testing.T) {
 		{"backup-drops-hashes", "rolling-wipe", "session-lost"},
 		{"drain-ignores-quorum", "repeated-drain", "unsafe-stop"},
 		{"serve-after-removal", "scale-away", "purge"},
-		{"slow-elections", "leader-cut-off", "no-commit"},
+		{"stalled-leader-stays", "leader-cut-off", "no-commit"},
 		{"skip-drain-copy", "fault-during-drain", "pages-lost"},
 		{"forget-migrations", "fault-during-migration", "migration-ends"},
 	} {

@@ -14,7 +14,6 @@ import (
 // Tests that use clustertest must be external, because it imports this package.
 
 const (
-	PeerMissTTL           = peerMissTTL
 	NamespaceScanInterval = namespaceScanInterval
 )
 

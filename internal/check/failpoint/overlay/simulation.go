@@ -202,8 +202,8 @@ var plantedBugs = []patch{
 	},
 	{
 		file:        "server/cluster/directory/config.go",
-		anchor:      "rc.ShutdownOnRemove = false",
-		replacement: `$0; if failpoint.On("slow-elections") && !c.Bootstrap { rc.HeartbeatTimeout, rc.ElectionTimeout = time.Minute, time.Minute }`,
+		anchor:      "c.OpenTimeout = cmp.Or(c.OpenTimeout, time.Minute)",
+		replacement: `$0; if failpoint.On("stalled-leader-stays") { c.StallTimeout = time.Hour }`,
 	},
 }
 
