@@ -163,6 +163,9 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	// Check the security of the listeners and the advertised addresses before any memory is
 	// allocated.
 	clustered := record != nil || s.cfg.WantsCluster()
+	if s.cfg.DirectoryOnly && !clustered {
+		return fmt.Errorf("directory-only: the node must be a member of a cluster; set join: %w", paging.ErrInvalid)
+	}
 	membership := config.Membership{
 		Member:   clustered,
 		HasPeers: s.cfg.Join != "" || (record != nil && len(record.Peers) > 0),
@@ -556,7 +559,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		RequestBytes:      requestBytes,
 		Stats:             s.tracing.handler(),
 		OnRegister:        s.onRegister,
-		CheckServing:      s.member.fence.check,
+		CheckServing:      s.checkServing,
 	})
 
 	s.monitor.RPC = s.rpc
@@ -581,6 +584,15 @@ func (s *Server) buildServices(version string, started time.Time) {
 	guard.register(s.listeners.metrics, metricsRoutes)
 	s.member.queries.admin, s.member.queries.router = adminService, s.router
 	s.member.queries.store = s.tiers.store
+}
+
+// checkServing returns why the node refuses an engine's or a router's call that needs the permission, or nil.
+func (s *Server) checkServing(needed auth.Permission) error {
+	if s.cfg.DirectoryOnly && needed == auth.UsePages {
+		return fmt.Errorf("this node has directory-only set, and stores no pages; connect to the node on the "+
+			"engine's own server: %w", paging.ErrIncompatible)
+	}
+	return s.member.fence.check()
 }
 
 // tenantAccounts converts the configured tenants to their credentials.

@@ -240,6 +240,10 @@ func (t *tierSet) usage() (budget, used placement.TierBytes) {
 
 // capacity returns the tier sizes that the node announces to its cluster.
 func (t *tierSet) capacity() []*kvtierv1.TierCapacity {
+	if t.cfg.DirectoryOnly {
+		return []*kvtierv1.TierCapacity{{Tier: kvtierv1.Tier_TIER_RAM}} // see dirstate.Node.DirectoryOnly
+	}
+
 	out := []*kvtierv1.TierCapacity{{Tier: kvtierv1.Tier_TIER_RAM, Bytes: uint64(t.cfg.RAMBytes)}}
 	if bytes := t.cfg.TotalDiskBytes(); bytes > 0 {
 		out = append(out, &kvtierv1.TierCapacity{Tier: kvtierv1.Tier_TIER_NVME, Bytes: uint64(bytes)})

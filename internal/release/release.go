@@ -31,6 +31,9 @@ const DrainByOffers Version = 0x0003
 // to that node, and records when the node wants to be removed.
 const BindingStops Version = 0x0004
 
+// DirectoryOnlyNodes is the version from which a node may announce that it has no RAM for pages.
+const DirectoryOnlyNodes Version = 0x0004
+
 // String returns the number of the release, such as "0.1".
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v>>8, v&0xff) }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // There are three kinds of checks: of an operation's result, of invariants, and of the healed cluster.
@@ -164,7 +165,7 @@ func (w *world) checkQuorumAfterStop(m *machine, drainBegan time.Time) {
 // checkOwnsNoSession: a drain moves all sessions, unless no other node is in service.
 func (w *world) checkOwnsNoSession(drained *process) {
 	mayBeLast := !slices.ContainsFunc(w.members(), func(m *machine) bool {
-		return len(w.history.around(time.Now()).on(m)) == 0
+		return !m.isDirectoryOnly && len(w.history.around(time.Now()).on(m)) == 0
 	})
 	if w.hasBucket && mayBeLast {
 		return
@@ -221,6 +222,7 @@ func (w *world) checkInvariants() {
 		w.observe()
 		w.checkQuotas()
 		w.checkVoterCount()
+		w.checkRoles()
 		w.checkNoSilentNodeIsRemoved()
 	}
 }
@@ -377,6 +379,24 @@ func (w *world) checkNoSilentNodeIsRemoved() {
 	}
 }
 
+// checkRoles: directory-only nodes get no pages or sessions, and the nodes beside them no vote.
+func (w *world) checkRoles() {
+	for _, p := range w.serving() {
+		if !p.isDirectoryOnly {
+			if w.hasVoters && slices.Contains(p.voters(), p.inside.NodeID) {
+				w.fail("roles", "%s votes", p)
+			}
+			continue
+		}
+		p.inside.Hierarchy.ScanBlocks(func(block tier.BlockState) { w.fail("roles", "%s has block %v", p, block.ID) })
+		for _, s := range w.sessions {
+			if s.owners[p.machine] {
+				w.fail("roles", "%s owns %s", p, s.name)
+			}
+		}
+	}
+}
+
 // checkVoterCount: draining and restarting one node at a time never leaves a single voter.
 func (w *world) checkVoterCount() {
 	isDisturbed := len(w.history.outages()) > 0
@@ -478,7 +498,7 @@ func (w *world) checkHealed() {
 		w.await("grant-misses", func() error { return w.checkGrantHits(g) })
 	}
 	for range 4 {
-		p, q := w.anyProcess(), w.knownPrompt()
+		p, q := w.anyCache(), w.knownPrompt()
 		w.await("peer-misses", func() error { return w.checkHitsWhatPeersHold(p, q) })
 	}
 	w.await("ping-pong", w.checkPagesRest)
@@ -554,7 +574,7 @@ func (w *world) checkHashes(s *session) error {
 
 // checkMirror: a mirrored session's backup has the pages that its owner has, or the session reports a lag.
 func (w *world) checkMirror(s *session) error {
-	if !s.isMirrored || len(w.members()) == 1 {
+	if !s.isMirrored || len(w.caching()) == 1 {
 		return nil
 	}
 	q := s.prompt
@@ -586,7 +606,7 @@ func (w *world) checkGrantHits(g *grant) error {
 	if g.isReleased {
 		return nil
 	}
-	return w.anyProcess().load(g.prompt, len(g.hashes))
+	return w.anyCache().load(g.prompt, len(g.hashes))
 }
 
 // checkHitsWhatPeersHold: a node hits the longest prefix that the nodes in service hold together.

@@ -285,7 +285,7 @@ func hangLog(_ *world, in *incident) func() {
 }
 
 func hangDisk(_ *world, in *incident) func() {
-	if in.victim.disk == 0 {
+	if !in.victim.hasDisk() {
 		return nil
 	}
 	in.victim.diskHangs++
@@ -293,7 +293,7 @@ func hangDisk(_ *world, in *incident) func() {
 }
 
 func failDisk(_ *world, in *incident) func() {
-	if in.victim.disk == 0 || in.victim.diskError != nil {
+	if !in.victim.hasDisk() || in.victim.diskError != nil {
 		return nil
 	}
 	in.victim.diskError = syscall.EIO
@@ -302,7 +302,7 @@ func failDisk(_ *world, in *incident) func() {
 
 // corruptDisk changes a byte in a quarter of the pages on a disk.
 func corruptDisk(_ *world, in *incident) func() {
-	if in.victim.disk == 0 || !in.victim.process.isServing() {
+	if !in.victim.hasDisk() || !in.victim.process.isServing() {
 		return nil
 	}
 	mustSucceed(filepath.WalkDir(in.victim.dataDir(), func(path string, _ fs.DirEntry, err error) error {

@@ -48,9 +48,10 @@ type machine struct {
 	dirs      int      // counts its data directories; a kill or a wipe makes a new one
 	process   *process // the latest one that has started, or nil
 
-	isRetired   bool // it is gone for good
-	hasOperator bool // an operator works on it, and the others leave it alone
-	isDrained   bool // a drain has succeeded, and nobody has tried to undrain it since
+	isDirectoryOnly bool // it has no engines, and ignores ram and disk
+	isRetired       bool // it is gone for good
+	hasOperator     bool // an operator works on it, and the others leave it alone
+	isDrained       bool // a drain has succeeded, and nobody has tried to undrain it since
 
 	diskError error // what the reads and writes of pages return
 	diskHangs int   // the number of faults that block them
@@ -102,6 +103,8 @@ func (w *world) addMachine() *machine {
 
 func (m *machine) String() string { return m.name }
 
+func (m *machine) hasDisk() bool { return m.disk > 0 && !m.isDirectoryOnly }
+
 func (m *machine) dataDir() string { return fmt.Sprintf("%s/%s.%d", rootDir, m.name, m.dirs) }
 
 // config leaves all timeouts at their defaults. Only the sizes are small.
@@ -135,7 +138,8 @@ func (m *machine) config() config.Config {
 		cfg.Tenants[i].Tokens = []config.Token{{Secret: engineToken(tenant.Name), Role: "engine"}}
 	}
 	cfg.Tenants[0].Tokens = append(cfg.Tenants[0].Tokens, config.Token{Secret: operatorToken, Role: "operator"})
-	if m.w.isEphemeral {
+	cfg.DirectoryOnly, cfg.NeverVote = m.isDirectoryOnly, m.w.hasVoters && !m.isDirectoryOnly
+	if m.w.isEphemeral && !m.isDirectoryOnly {
 		cfg.RemoveAfterStop = removalDelay
 	}
 	if m.w.hasBucket {
@@ -230,7 +234,7 @@ func (p *process) voters() []ids.NodeID {
 
 // terminate shuts the server down and waits for its exit.
 func (p *process) terminate() {
-	p.phase, p.mayBeRemoved = phaseStopping, p.w.isEphemeral
+	p.phase, p.mayBeRemoved = phaseStopping, p.config().RemoveAfterStop > 0
 	if p.mayBeRemoved {
 		p.isDrained = false // a removal ends the cordon
 	}

@@ -128,7 +128,7 @@ func (p *process) load(q *prompt, blocks int) error {
 // fillCaches writes as much as each tenant's last tier holds, on every node.
 func (w *world) fillCaches() {
 	const blocks = 8 * turnBlocks
-	for _, p := range w.serving() {
+	for _, p := range w.caching() {
 		for _, tenant := range p.config().Tenants {
 			namespaces := slices.DeleteFunc(slices.Clone(w.namespaces),
 				func(ns *namespace) bool { return ns.Tenant != tenant.Name })
@@ -142,7 +142,7 @@ func (w *world) fillCaches() {
 }
 
 func savePrompt(w *world) error {
-	p, q := w.anyProcess(), w.nextPrompt()
+	p, q := w.anyCache(), w.nextPrompt()
 	began, blocks := time.Now(), q.blocks
 	if err := p.save(q, 0, blocks, false /* isLocal */); err != nil {
 		return err
@@ -158,12 +158,12 @@ func savePrompt(w *world) error {
 
 func loadPrompt(w *world) error {
 	q := w.knownPrompt()
-	return w.anyProcess().load(q, q.blocks)
+	return w.anyCache().load(q, q.blocks)
 }
 
 func evictPrompt(w *world) error {
 	q := w.knownPrompt()
-	engine, err := w.anyProcess().engine(q.ns)
+	engine, err := w.anyCache().engine(q.ns)
 	if err != nil {
 		return err
 	}
@@ -177,7 +177,7 @@ func evictPrompt(w *world) error {
 }
 
 func grantPrompt(w *world) error {
-	return w.anyProcess().grant(w.nextPrompt(), pick(15*time.Second, time.Minute, 10*time.Minute))
+	return w.anyCache().grant(w.nextPrompt(), pick(15*time.Second, time.Minute, 10*time.Minute))
 }
 
 // grant asks for a lifetime, and then stores the prompt.
@@ -233,7 +233,7 @@ func appendTurn(w *world) error {
 
 // route returns the session's owner as some node knows it. Like a stale router, it sometimes returns another node.
 func (w *world) route(s *session) *process {
-	via := w.anyProcess()
+	via := w.anyCache()
 	if record := via.sessionRecord(s); record != nil && !oneIn(8) {
 		for _, p := range w.serving() {
 			if p.isOwner(record) {
@@ -472,12 +472,11 @@ func (w *world) purge(tenant string) {
 	w.purges = append(w.purges, p)
 	w.await("purge-ends", func() (err error) {
 		// A purge that matches nothing is refused.
-		via := w.anyProcess()
 		ns := w.namespaces[slices.IndexFunc(w.namespaces, func(ns *namespace) bool { return ns.Tenant == tenant })]
-		if err := via.save(ns.newPrompt(1), 0, 1, true /* isLocal */); err != nil {
+		if err := w.anyCache().save(ns.newPrompt(1), 0, 1, true /* isLocal */); err != nil {
 			return err
 		}
-		p.generation, err = via.admin.Purge(w.ctx, paging.Selector{Tenant: tenant})
+		p.generation, err = w.anyProcess().admin.Purge(w.ctx, paging.Selector{Tenant: tenant})
 		return err
 	})
 	w.await("purge-ends", func() error {
@@ -497,13 +496,12 @@ func addNode(w *world) error {
 	if len(w.members()) >= maxMembers || len(w.fleet) >= maxMachines-1 {
 		return errSkipped
 	}
-	w.join()
+	w.join(w.addMachine())
 	return nil
 }
 
 // join starts a new machine, and waits until it is ready.
-func (w *world) join() {
-	m := w.addMachine()
+func (w *world) join(m *machine) {
 	m.hasOperator = true
 	m.start()
 	w.await("ready", m.checkReady)
@@ -530,7 +528,9 @@ func replaceNode(w *world) error {
 
 		w.logf("retire %s", m)
 		w.cutOff(m)
-		w.join()
+		successor := w.addMachine()
+		successor.isDirectoryOnly = m.isDirectoryOnly
+		w.join(successor)
 		w.await("removal", func() error {
 			_, err := w.anyProcess().admin.RemoveNode(w.ctx, m.name)
 			if errors.Is(err, paging.ErrNotFound) && !w.isListed(m) {
@@ -546,7 +546,8 @@ func replaceNode(w *world) error {
 // after all, at first without a network, and its engines ask for what has been purged meanwhile.
 func scaleAway(w *world) error {
 	m := pick(w.members()...)
-	if !w.isEphemeral || len(w.members()) <= 3 || m.hasOperator || !m.process.isServing() {
+	isRemovable := m.config().RemoveAfterStop > 0 && len(w.members()) > 3
+	if !isRemovable || m.hasOperator || !m.process.isServing() {
 		return errSkipped
 	}
 	m.hasOperator = true

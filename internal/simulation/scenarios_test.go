@@ -28,6 +28,7 @@ var scenarios = map[string]func(*world){
 	"drain-beside-shutdown":  drainBesideShutdown,
 	"scale-in":               scaleIn,
 	"scale-away":             scaleAwayAndReturn,
+	"scale-to-zero":          scaleToZero,
 	"fault-during-drain":     faultDuringDrain,
 	"fault-during-migration": faultDuringMigration,
 	"leader-cut-off":         cutOffLeader,
@@ -85,7 +86,7 @@ func (w *world) promise() {
 	for range 2 * maxSessions {
 		w.count("operation append", appendTurn(w))
 	}
-	for _, p := range w.serving() {
+	for _, p := range w.caching() {
 		w.count("operation grant", p.grant(pick(w.namespaces...).newPrompt(2*turnBlocks), time.Minute))
 	}
 }
@@ -218,6 +219,46 @@ func scaleAwayAndReturn(w *world) {
 	w.excuseGrants(stop, func(*grant) bool { return true })
 	m.isRetired, stop.ended = true, time.Now()
 	w.cutOff(m)
+	w.purge(mainTenant)
+}
+
+// scaleToZero scales a pool beside three voters to 1, 3, 0 and 3 servers. Its sessions, its grants and the bucket
+// survive, also while the voters alone elect new leaders.
+func scaleToZero(w *world) {
+	w.form(shape{machines: 3, hasVoters: true, hasBucket: true, isEphemeral: true, diskPercent: pick(0, 100)})
+
+	// The last node's drain fails if it has pages that must not be uploaded.
+	w.namespaces = slices.DeleteFunc(w.namespaces, func(ns *namespace) bool { return ns.Tenant != mainTenant })
+	scaleTo := func(size int) {
+		for len(w.caching()) < size {
+			w.join(w.addMachine())
+		}
+		for len(w.caching()) > size {
+			m := w.anyCache().machine
+			w.beginIncident("drain", drainsNode, m)
+			w.expect(w.drainAndStop(m, (*process).terminate))
+			m.isRetired = true
+			w.cutOff(m)
+		}
+	}
+	for _, size := range []int{1, 3, 0} {
+		w.promise()
+		scaleTo(size)
+	}
+
+	w.await("health", w.checkHealthy)
+	for _, voter := range w.members() {
+		voter.process.terminate()
+		voter.start()
+		w.await("ready", voter.checkReady)
+		time.Sleep(12 * time.Second) // longer than the interval at which the leader tidies the bucket
+	}
+
+	scaleTo(3)
+	for _, s := range w.sessions {
+		w.await("session-stuck", func() error { return w.appendTo(s) })
+		w.await("pages-lost", func() error { return w.anyCache().load(s.prompt, s.prompt.blocks) })
+	}
 	w.purge(mainTenant)
 }
 

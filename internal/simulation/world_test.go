@@ -46,7 +46,8 @@ var errSkipped = errors.New("skipped")
 
 // shape describes a cluster and its surroundings.
 type shape struct {
-	machines    int
+	machines    int  // with engines
+	hasVoters   bool // three more have directory-only, and the others never vote
 	diskPercent int  // the chance that a machine has a cache disk
 	hasBucket   bool // all nodes share an object store
 	isFull      bool // the caches are filled first
@@ -110,14 +111,18 @@ func collectGarbage() {
 
 // runRandom lets engines, operators and faults act on a random cluster, all at the same time.
 func runRandom(w *world) {
-	w.form(shape{
+	s := shape{
 		machines:    pick(3, 3, 3, 3, 4, 4, 5, 7),
 		diskPercent: pick(0, 50, 100),
 		hasBucket:   oneIn(3),
 		isFull:      !oneIn(3),
 		isEphemeral: oneIn(3),
 		isSlow:      oneIn(3),
-	})
+	}
+	if oneIn(5) {
+		s.hasVoters, s.machines = true, pick(1, 2, 3)
+	}
+	w.form(s)
 
 	var actors sync.WaitGroup
 	end := time.Now().Add(chaosDuration)
@@ -159,6 +164,11 @@ func (w *world) form(s shape) {
 	for range s.machines {
 		w.addMachine()
 	}
+	if s.hasVoters {
+		for range 3 {
+			w.addMachine().isDirectoryOnly = true
+		}
+	}
 	for _, m := range w.fleet {
 		pause(time.Second / 2)
 		m.start()
@@ -196,6 +206,19 @@ func (w *world) anyProcess() *process {
 		time.Sleep(pollInterval)
 	}
 	return pick(w.serving()...)
+}
+
+// caching returns the serving processes that store pages.
+func (w *world) caching() []*process {
+	return slices.DeleteFunc(w.serving(), func(p *process) bool { return p.isDirectoryOnly })
+}
+
+// anyCache is like anyProcess, for engines.
+func (w *world) anyCache() *process {
+	for len(w.caching()) == 0 {
+		time.Sleep(pollInterval)
+	}
+	return pick(w.caching()...)
 }
 
 // await repeats try until it succeeds. It fails the check once that has taken longer than patience without a fault.

@@ -118,7 +118,13 @@ func (h *hashStore) chooseBackupAmong(fullName string, current ids.NodeID, eligi
 		// Hash the node ID last: FNV mixes trailing bytes poorly, and session names often differ
 		// only at the end.
 		_, _ = digest.Write(n.ID[:])
-		if score := digest.Sum64(); best == (ids.NodeID{}) || score > bestScore {
+		score := digest.Sum64() >> 1
+
+		// A directory-only node wins, because the others may all be scaled away at once.
+		if n.DirectoryOnly() {
+			score |= 1 << 63
+		}
+		if best == (ids.NodeID{}) || score > bestScore {
 			best = n.ID
 			bestScore = score
 		}

@@ -359,6 +359,8 @@ func (m *migrator) startLocal(
 	case node.State != kvtierv1.NodeState_NODE_STATE_UP:
 		return nil, fmt.Errorf("node %s (%s) accepts no sessions; choose another or run \"kvtier undrain %s\": %w",
 			node.Name, dirstate.NodeStateName(node.State), node.Name, paging.ErrUnavailable)
+	case node.DirectoryOnly():
+		return nil, directoryOnlyError(node.Name)
 	case node.Stopping():
 		return nil, fmt.Errorf("node %s is shutting down; choose another: %w", node.Name, paging.ErrUnavailable)
 	}

@@ -192,10 +192,12 @@ func (m *mirrorer) probeLoop() {
 	}
 }
 
-// targetOf returns the copy that a session should have, or the zero value if its backup is unreachable.
+// targetOf returns the copy that a session should have, or the zero value if its backup is unreachable or
+// stores no pages.
 func (m *mirrorer) targetOf(rec *dirstate.Session) mirrorTarget {
 	info, ok := m.cluster.Members().View().Find(backupOf(rec))
-	if !ok || !m.cluster.Reachable(info.ID) {
+	backup, _ := m.nodeRecord(info.ID)
+	if !ok || !m.cluster.Reachable(info.ID) || backup.DirectoryOnly() {
 		return mirrorTarget{}
 	}
 	return mirrorTarget{epoch: rec.GetEpoch(), node: info.ID, incarnation: info.Incarnation}
@@ -274,7 +276,7 @@ func (m *mirrorer) step(fullName string, p *mirrorProgress) (more bool, err erro
 	target := m.targetOf(rec)
 	switch {
 	case target == mirrorTarget{}:
-		return false, fmt.Errorf("no backup node is reachable: %w", paging.ErrUnavailable)
+		return false, fmt.Errorf("no backup node that stores pages is reachable: %w", paging.ErrUnavailable)
 	case target != p.target:
 		*p = mirrorProgress{target: target, passBegan: time.Now()}
 	case p.next == p.copied && time.Since(p.passBegan) > mirrorRecheckInterval:
@@ -291,7 +293,8 @@ func (m *mirrorer) step(fullName string, p *mirrorProgress) (more bool, err erro
 	return end < rec.GetChain().GetBlocks(), nil
 }
 
-// betterBackup returns a node with an engine for the session, unless its backup is one or there is none.
+// betterBackup returns a node with an engine for the session, or else one that stores pages, unless its backup is
+// such a node or there is none.
 func (m *mirrorer) betterBackup(ctx context.Context, rec *dirstate.Session) (ids.NodeID, bool) {
 	family, err := m.family(rec)
 	if err != nil {
@@ -304,6 +307,9 @@ func (m *mirrorer) betterBackup(ctx context.Context, rec *dirstate.Session) (ids
 		backupOf(rec),
 		func(id ids.NodeID) bool { return withEngine[id] },
 	)
+	if backup, _ := m.nodeRecord(backupOf(rec)); best == (ids.NodeID{}) && backup.DirectoryOnly() {
+		best = m.hashes.chooseBackupAmong(rec.GetSession(), backup.ID, m.nodeSnapshot().mayOwn)
+	}
 	return best, best != ids.NodeID{} && best != backupOf(rec)
 }
 
@@ -383,7 +389,7 @@ func (f *engineFinder) find(ctx context.Context, family []*paging.Namespace) map
 	ctx, cancel := context.WithTimeout(ctx, backupTimeout)
 	defer cancel()
 
-	peers := slices.DeleteFunc(f.nodeSnapshot().up, func(id ids.NodeID) bool { return id == f.cfg.Self })
+	peers := slices.DeleteFunc(f.nodeSnapshot().owners, func(id ids.NodeID) bool { return id == f.cfg.Self })
 	hasEngine := make([]bool, len(peers))
 	req := &kvtierv1.ListInstancesRequest{Tenant: family[0].Tenant, Model: family[0].Layout.Model}
 	var calls sync.WaitGroup

@@ -37,6 +37,9 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 	if err := s.awaitCaughtUp(ctx); err != nil {
 		return nil, err
 	}
+	if self, _ := s.nodeRecord(s.cfg.Self); self.DirectoryOnly() {
+		return nil, directoryOnlyError(self.Name)
+	}
 
 	// Each case either returns or changes the record, which is then examined again.
 	for first := true; ; first = false {
@@ -208,6 +211,10 @@ func (s *Service) announce(ctx context.Context, ns *paging.Namespace) error {
 		return fmt.Errorf("the directory rejected the namespace (%v): %w", result, paging.ErrInvalid)
 	}
 	return nil
+}
+
+func directoryOnlyError(node string) error {
+	return fmt.Errorf("node %s has directory-only set, and owns no sessions; choose another: %w", node, paging.ErrInvalid)
 }
 
 // sessionLimitError explains why the directory refused a new session on this node.

@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"hash/crc32"
 	"slices"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -12,8 +13,9 @@ import (
 // copies, on its owner and its backup. When one is lost, the snapshot's methods determine which
 // node must make a new one.
 type nodeSnapshot struct {
-	nodes map[ids.NodeID]dirstate.Node // including removed ones
-	up    []ids.NodeID                 // those that accept sessions and backups, sorted
+	nodes  map[ids.NodeID]dirstate.Node // including removed ones
+	up     []ids.NodeID                 // those that accept backups, sorted
+	owners []ids.NodeID                 // those of up that also accept sessions
 }
 
 // nodeSnapshot copies the node records from the local replica.
@@ -26,6 +28,9 @@ func (e *env) nodeSnapshot() nodeSnapshot {
 		snap.nodes[n.ID] = n
 		if n.State == kvtierv1.NodeState_NODE_STATE_UP {
 			snap.up = append(snap.up, n.ID)
+		}
+		if snap.mayOwn(n.ID) {
+			snap.owners = append(snap.owners, n.ID)
 		}
 	}
 	return snap
@@ -53,25 +58,37 @@ func (snap nodeSnapshot) isUp(id ids.NodeID) bool {
 	return snap.nodes[id].State == kvtierv1.NodeState_NODE_STATE_UP
 }
 
+// mayOwn reports whether a node can take sessions and their pages.
+func (snap nodeSnapshot) mayOwn(id ids.NodeID) bool {
+	node := snap.nodes[id]
+	return snap.isUp(id) && !node.DirectoryOnly()
+}
+
 // successorOf returns the node that should take over a session whose owner was removed, if any.
 // Without a live backup the hashes are probably lost, so the session is left for an engine to
 // reopen with its chain.
 func (snap nodeSnapshot) successorOf(rec *dirstate.Session) (ids.NodeID, bool) {
-	if !snap.isRemoved(ownerOf(rec)) || snap.isRemovedOrDown(backupOf(rec)) || len(snap.up) == 0 {
+	if !snap.isRemoved(ownerOf(rec)) || snap.isRemovedOrDown(backupOf(rec)) || len(snap.owners) == 0 {
 		return ids.NodeID{}, false
 	}
 
-	if rec.GetMirror() && snap.isUp(backupOf(rec)) {
+	if rec.GetMirror() && snap.mayOwn(backupOf(rec)) {
 		return backupOf(rec), true // it has the pages
 	}
 
 	// Prefer the migration target, then the owner's replacement, then the backup.
 	for _, id := range []ids.NodeID{targetOf(rec), snap.nodes[ownerOf(rec)].Successor, backupOf(rec)} {
-		if snap.isUp(id) {
+		if snap.mayOwn(id) {
 			return id, true
 		}
 	}
-	return snap.up[0], true
+	if backup := snap.nodes[backupOf(rec)]; !backup.DirectoryOnly() {
+		return snap.owners[0], true // nodes of 0.3 choose this one, and all nodes must agree
+	}
+
+	// Where directory-only nodes hold the backups, all of a removed node's sessions get here, so spread them.
+	spread := crc32.ChecksumIEEE([]byte(rec.GetSession()))
+	return snap.owners[int(spread)%len(snap.owners)], true
 }
 
 // isRepairerOf reports whether a session needs a takeover or a new backup, and node is the one that

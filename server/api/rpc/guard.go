@@ -63,7 +63,7 @@ type guard struct {
 	metrics     *callMetrics
 	log         *slog.Logger
 
-	checkServing func() error // see Config.CheckServing
+	checkServing func(auth.Permission) error // see Config.CheckServing
 
 	// In each limiter, callers without a tenant count as one extra tenant.
 	pools        [numPools]callLimiter
@@ -283,7 +283,7 @@ func (g *guard) run(ctx context.Context, c *call, handler func() error) (err err
 	timer := g.metrics.forMethod(c.method).start()
 	if err = c.start(ctx); err == nil {
 		if g.checkServing != nil && c.rule.permission.ActsForTenant() {
-			err = g.checkServing()
+			err = g.checkServing(c.rule.permission)
 		}
 		if err == nil {
 			err = handler()

@@ -73,7 +73,7 @@ type Config struct {
 	RequestBytes     *auth.FairLimiter // the --request-memory limit, which the router API uses too
 
 	// CheckServing, if set, returns why the node must refuse the calls of engines and routers, or nil.
-	CheckServing func() error
+	CheckServing func(auth.Permission) error
 	// Stats optionally traces calls.
 	Stats stats.Handler
 	// OnRegister, if set, is called for each registered namespace with the engine's prefill rate in

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/units"
@@ -83,6 +84,7 @@ type Config struct {
 	Name               string        `yaml:"name"`
 	Bootstrap          bool          `yaml:"bootstrap"`
 	NeverVote          bool          `yaml:"never-vote"`
+	DirectoryOnly      bool          `yaml:"directory-only"`
 	RemoveAfterStop    time.Duration `yaml:"remove-after-stop"`
 	Join               string        `yaml:"join"` // comma-separated peer addresses
 	PeerListen         string        `yaml:"peer-listen"`
@@ -343,6 +345,11 @@ func (c Config) WithDefaults() Config {
 	c.IndexBytes = cmp.Or(c.IndexBytes,
 		max(minDefaultIndexBytes, c.RAMBytes/indexRAMDivisor, c.TotalDiskBytes()/indexDiskDivisor))
 
+	// The index gets its default first. A leader with a smaller one than its peers' would delete their packs.
+	if c.DirectoryOnly {
+		c.dropTiers()
+	}
+
 	if len(c.Devices) == 0 {
 		c.Devices = []string{DeviceAuto}
 	}
@@ -372,4 +379,18 @@ func (c Config) WithDefaults() Config {
 	c.LogLevel = cmp.Or(c.LogLevel, "info")
 	c.LogFormat = cmp.Or(c.LogFormat, "text")
 	return c
+}
+
+// dropTiers lets a directory-only node share the configuration of the nodes that hold pages. The RAM tier keeps its
+// smallest size, because the purges and the tenants' limits, which the leader applies to the bucket, live in the tiers.
+func (c *Config) dropTiers() {
+	c.RAMBytes, c.StagingBytes, c.HBMBytes, c.NVMeBytes = minRAMBytes, 0, 0, 0
+	c.NVMeDirs, c.Devices, c.NUMANodes, c.PeerLinks = nil, nil, nil, nil
+	c.HugePages, c.RDMA = false, false
+
+	c.Tenants = slices.Clone(c.Tenants)
+	for i := range c.Tenants {
+		tenant := &c.Tenants[i]
+		tenant.RAMBytes, tenant.NVMeBytes, tenant.HBMBytes = 0, 0, 0
+	}
 }

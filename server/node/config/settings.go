@@ -68,6 +68,8 @@ func (c *Config) Settings() (all []Setting) {
 		"advertised gossip `ip:port` (default: --gossip-listen, or its port on the --peer-advertise host)")
 	f.BoolVar(&c.NeverVote, "never-vote", c.NeverVote,
 		"keep this node from becoming a Raft voter, because it may vanish at any time, like a spot instance")
+	f.BoolVar(&c.DirectoryOnly, "directory-only", c.DirectoryOnly,
+		"make this node a dedicated Raft voter, which serves no engine, stores no pages and owns no sessions")
 	f.DurationVar(&c.RemoveAfterStop, "remove-after-stop", c.RemoveAfterStop,
 		"declare that this node's storage ends with its server, so the cluster removes it this long after a clean "+
 			"stop; 0 is never")

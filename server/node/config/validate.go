@@ -300,6 +300,9 @@ func (c *Config) validateCluster(p *problems) {
 	if c.ClaimsGrace < time.Second || c.ClaimsGrace > maxClaimsGrace {
 		p.add("claims-grace", "%v: want 1s to %v", c.ClaimsGrace, maxClaimsGrace)
 	}
+	if c.DirectoryOnly && c.NeverVote {
+		p.add("directory-only", "a node without pages exists only to vote; remove never-vote")
+	}
 	if c.RemoveAfterStop != 0 && c.RemoveAfterStop < time.Second {
 		p.add("remove-after-stop", "%v: want 0, or at least 1s", c.RemoveAfterStop)
 	}

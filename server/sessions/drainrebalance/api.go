@@ -150,7 +150,9 @@ func (r *Runner) ProposeDrain(
 // estimateCopyRate estimates the bytes per second between two nodes, capped by the options, or returns 0. It probes
 // the link from here to any live peer.
 func (r *Runner) estimateCopyRate(ctx context.Context, u *placement.Usage, opts *kvtierv1.PlanOptions) (speed int64) {
-	isPeer := func(n placement.NodeUsage) bool { return n.ID != r.cfg.Self && n.Status == topology.Up }
+	isPeer := func(n placement.NodeUsage) bool {
+		return n.ID != r.cfg.Self && n.Status == topology.Up && !n.DirectoryOnly
+	}
 	if i := slices.IndexFunc(u.Nodes, isPeer); i >= 0 {
 		speed = int64(r.cluster.EstimateBandwidth(ctx, u.Nodes[i].ID))
 	}

@@ -74,9 +74,11 @@ type sessionCount struct {
 	// the subset whose owner is down and so cannot move it.
 	backups, ownerDownBackups int
 
-	// onlyStoreIsLeft means that there is an object store, and no node is up. The node's sessions then
-	// count as staying instead of owned, and their blocks are uploaded like any others.
+	// onlyStoreIsLeft means that there is an object store, and no node that stores pages is up. The node's
+	// sessions then count as staying instead of owned, and their blocks are uploaded like any others.
 	onlyStoreIsLeft bool
+	// allAreLeaving means that no directory-only node is up either, so that none could take a vote.
+	allAreLeaving bool
 	// isLastNode means that all other nodes are drained, so that none needs the directory any more.
 	isLastNode bool
 	staying    int

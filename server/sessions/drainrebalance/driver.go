@@ -194,7 +194,7 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 
 		waited, isBeforeDeadline := time.Since(d.retireStart), d.stepTimeout(p) > time.Second
 		hasTime := waited < minRetireTime || (waited < retireVoterTimeout && isBeforeDeadline)
-		needsVote := !retired && !d.blockingCount.onlyStoreIsLeft
+		needsVote := !retired && !d.blockingCount.allAreLeaving
 		switch {
 		case needsVote && hasTime:
 			return // retry on the next iteration
@@ -366,7 +366,7 @@ func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 // countSessions counts the sessions that block draining a node.
 func (r *Runner) countSessions(node ids.NodeID) (n sessionCount) {
 	states := map[ids.NodeID]kvtierv1.NodeState{}
-	upNodes := 0
+	upNodes, targets := 0, 0
 	n.isLastNode = true
 	r.directory().Read(func(s *dirstate.State) {
 		for _, rec := range s.Nodes() {
@@ -377,10 +377,14 @@ func (r *Runner) countSessions(node ids.NodeID) (n sessionCount) {
 			if rec.State == nodeUp {
 				upNodes++
 			}
+			if rec.State == nodeUp && !rec.DirectoryOnly() {
+				targets++
+			}
 		}
 	})
 
-	n.onlyStoreIsLeft = upNodes == 0 && r.cfg.ObjectStore != nil
+	n.onlyStoreIsLeft = targets == 0 && r.cfg.ObjectStore != nil
+	n.allAreLeaving = n.onlyStoreIsLeft && upNodes == 0
 
 	// Count the sessions that the node owns or is receiving, and those that it only backs up.
 	r.eachSession(func(rec *dirstate.Session, _ int64) {
@@ -389,6 +393,12 @@ func (r *Runner) countSessions(node ids.NodeID) (n sessionCount) {
 		switch {
 		case owner == node && n.onlyStoreIsLeft && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE:
 			n.staying++
+
+			// A later node can reopen the session only if a directory-only node has its hashes.
+			lacksBackup := rec.GetChain().GetBlocks() > 0 && states[toNodeID(rec.GetBackup())] != nodeUp
+			if lacksBackup && upNodes > 0 {
+				n.backups++
+			}
 		case owner == node || (len(rec.GetTarget()) > 0 && toNodeID(rec.GetTarget()) == node):
 			n.owned++
 			if rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {

@@ -79,7 +79,8 @@ func (r *Runner) newReplicaFinder() *replicaFinder {
 	r.directory().Read(func(s *dirstate.State) {
 		for _, n := range s.Nodes() {
 			finder.hasDisks[n.ID] = n.HasDisks()
-			if n.ID != r.cfg.Self && n.State == nodeUp && !n.Stopping() {
+			takesPages := n.State == nodeUp && !n.Stopping() && !n.DirectoryOnly()
+			if n.ID != r.cfg.Self && takesPages {
 				finder.up[n.ID] = true
 				finder.trusted[n.ID] = !n.MissedBatch // a lost batch of updates may leave wrong claims
 			}
@@ -344,6 +345,7 @@ func (r *Runner) gatherUsage(
 		calls.Go(func() {
 			resp, err := r.getNodeUsage(ctx, n.ID)
 			node := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: topology.NodeStatus(n.State)}
+			node.DirectoryOnly = n.DirectoryOnly()
 			if n.Stopping() {
 				node.Status = topology.Down // so that it is no target
 			}

@@ -35,6 +35,7 @@ func PlanDrain(u *Usage, node ids.NodeID, o Options) (*Plan, error) {
 	plan := &Plan{}
 	blocks := UnplacedData{Node: node, Bytes: u.Nodes[from].UnreplicatedBytes}
 	switch {
+	case u.Nodes[from].DirectoryOnly && len(sessions) == 0: // only its vote and its backups must move
 	case l.order.Len() > 0:
 		blocks.Reason = "the other nodes take those that are worth more than their own, until the deadline"
 		for _, i := range sessions {

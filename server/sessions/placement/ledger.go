@@ -59,7 +59,7 @@ func newLedger(usage *Usage, opts Options) (*ledger, error) {
 		l.index[node.ID] = int32(i)
 		l.nodes[i] = nodeEntry{
 			usage:     node,
-			isTarget:  node.Status == topology.Up,
+			isTarget:  node.Status == topology.Up && !node.DirectoryOnly,
 			bytes:     node.SessionBytes,
 			traffic:   node.HitBytesPerSecond,
 			heapIndex: -1,

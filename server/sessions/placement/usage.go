@@ -43,6 +43,8 @@ type NodeUsage struct {
 	Name   string              // display name; defaults to the short ID
 	Status topology.NodeStatus // only Up nodes receive data
 
+	DirectoryOnly bool // it has no pages, and receives none
+
 	Budget            TierBytes
 	FreeBytes         int64 // in its last tier
 	SessionBytes      int64 // of its sessions' blocks, counting each block once

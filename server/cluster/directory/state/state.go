@@ -68,6 +68,12 @@ type Node struct {
 	digests *[BucketCount]uint64 // hash of the node's claims in each bucket
 }
 
+// DirectoryOnly reports whether the node has announced a RAM tier of no bytes. It gets no pages and owns no sessions,
+// but it may back up their hashes.
+func (n *Node) DirectoryOnly() bool {
+	return slices.Contains(n.Capacity, TierBytes{Tier: kvtierv1.Tier_TIER_RAM})
+}
+
 // HasDisks reports whether the node had a disk tier when it last joined.
 func (n *Node) HasDisks() bool {
 	return slices.ContainsFunc(n.Capacity, func(t TierBytes) bool { return t.Tier == kvtierv1.Tier_TIER_NVME })
