@@ -278,6 +278,7 @@ func TestRollingRestartWithDrainsKeepsTheVoters(t *testing.T) {
 			operator := tc.Running(m)[0]
 			operator.mustDrain(m)
 			m.Terminate()
+			time.Sleep(15 * time.Second) // long enough for the leader to give up on a voter
 			if s := operator.Cluster.Directory().Status(); s.Voters != 3 {
 				t.Fatalf("got %d voters while node %d restarts, want 3", s.Voters, m.Index)
 			}
