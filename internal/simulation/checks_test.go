@@ -39,6 +39,7 @@ const (
 // load describes a fetch as it began.
 type load struct {
 	at           *process
+	engine       *client.Client
 	prompt       *prompt
 	began        time.Time
 	appliedPurge uint64
@@ -49,6 +50,11 @@ func (w *world) checkLoad(l load, lease *client.Lease, err error) {
 	isLate := time.Since(l.began) > loadTimeout+time.Second && !w.isSlow
 	if l.at.isServing() && (err != nil || isLate) {
 		w.fail("load-fails", "%s at %s, after %v: %v", l.prompt, l.at, time.Since(l.began), err)
+	}
+
+	// Only a remote client verifies pages. An engine that maps the node's memory would have used this one.
+	if l.engine.Metrics().CorruptPages > 0 {
+		w.fail("wrong-page", "%s has sent a page of %s that does not match its checksum", l.at, l.prompt)
 	}
 	if err != nil || lease.UsableBlocks == 0 {
 		return
@@ -584,8 +590,9 @@ func (w *world) checkMirror(s *session) error {
 	}
 
 	info := answer.GetSession()
-	usable := map[string]int{}
+	usable, isFull := map[string]int{}, map[string]bool{}
 	for _, p := range w.serving() {
+		isFull[p.name] = p.isFullFor(q.ns.Tenant)
 		usable[p.name] = q.ns.usablePrefix(q.blocks, [][]paging.PartSet{p.storedParts(q.ns, q.hashes(q.blocks))})
 	}
 	switch {
@@ -593,12 +600,19 @@ func (w *world) checkMirror(s *session) error {
 		w.count("complete mirror", nil)
 	case usable[info.GetOwnerName()] < q.blocks:
 		w.count("mirror whose owner lacks pages too", nil)
-	case info.GetMirrorLagBlocks() > 0 && w.isFull:
-		w.count("mirror that reports a lag in a full cluster", nil)
+	case info.GetMirrorLagBlocks() > 0 && isFull[info.GetBackupName()]:
+		w.count("mirror that reports the lag of a full backup", nil)
 	default:
 		return fmt.Errorf("%s has usable blocks %v: %v", q, usable, info)
 	}
 	return nil
+}
+
+// isFullFor reports whether the tenant uses over half of its RAM, which is the most that mirrors may hold.
+func (p *process) isFullFor(tenant string) bool {
+	return slices.ContainsFunc(p.inside.Hierarchy.Tenants(), func(used tier.TenantUsage) bool {
+		return used.Tenant == tenant && 2*used.RAMBytes > used.Quota.RAMBytes
+	})
 }
 
 // checkGrantHits: a granted prompt hits on any node.

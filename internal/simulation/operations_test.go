@@ -111,7 +111,7 @@ func (p *process) load(q *prompt, blocks int) error {
 	}
 
 	defer q.use()()
-	l := load{at: p, prompt: q, began: time.Now(), appliedPurge: p.inside.Hierarchy.LatestPurge()}
+	l := load{at: p, engine: engine, prompt: q, began: time.Now(), appliedPurge: p.inside.Hierarchy.LatestPurge()}
 	request := client.FetchRequest{Namespace: q.ns.id, Hashes: q.hashes(blocks), Timeout: loadTimeout}
 	lease, err := engine.Fetch(p.w.ctx, request)
 	p.w.checkLoad(l, lease, err)

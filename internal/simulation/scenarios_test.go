@@ -60,6 +60,7 @@ func TestPlantedBugsAreCaught(t *testing.T) {
 		{"drop-claim-releases", randomScenario, "claims"},
 		{"mirror-copies-nothing", randomScenario, "mirror"},
 		{"backup-drops-hashes", "rolling-wipe", "session-lost"},
+		{"grant-while-stopping", "drain-beside-shutdown", "grant-lost"},
 		{"drain-ignores-quorum", "repeated-drain", "unsafe-stop"},
 		{"serve-after-removal", "scale-away", "purge"},
 		{"stalled-leader-stays", "leader-cut-off", "no-commit"},
@@ -247,11 +248,17 @@ func scaleToZero(w *world) {
 	}
 
 	w.await("health", w.checkHealthy)
+	objects := maps.Clone(w.bucket.objects)
 	for _, voter := range w.members() {
 		voter.process.terminate()
 		voter.start()
 		w.await("ready", voter.checkReady)
 		time.Sleep(12 * time.Second) // longer than the interval at which the leader tidies the bucket
+	}
+	for name := range objects {
+		if _, exists := w.bucket.objects[name]; !exists {
+			w.fail("pages-lost", "a voter has deleted %s", name)
+		}
 	}
 
 	scaleTo(3)

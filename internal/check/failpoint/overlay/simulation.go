@@ -161,6 +161,16 @@ var simulationPatches = []patch{
 // plantedBugs are those that only the simulation uses. Its TestPlantedBugsAreCaught names the check for each.
 var plantedBugs = []patch{
 	{
+		file:        "server/server.go",
+		anchor:      "s.tiers.hier.SetStopping()",
+		replacement: `if !failpoint.On("grant-while-stopping") { $0 }`,
+	},
+	{
+		file:        "server/sessions/drainrebalance/usage.go",
+		anchor:      "&& !n.Stopping()",
+		replacement: `&& (!n.Stopping() || failpoint.On("grant-while-stopping"))`,
+	},
+	{
 		file:        "server/sessions/drainrebalance/grants.go",
 		anchor:      "scanGrants() (blocks, absent []unreplicatedBlock) {",
 		replacement: `$0 if failpoint.On("drain-skips-grants") { return nil, nil }`,
