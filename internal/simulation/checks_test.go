@@ -98,6 +98,17 @@ func (w *world) checkSaveIsReadable(p *process, q *prompt, blocks int, began tim
 	if err == nil || hasChanged || !p.isServing() {
 		return
 	}
+
+	// A full node may evict a prompt during its own write; see ADR 29.
+	removals, _, _ := p.inside.Hierarchy.History(q.ns.id, q.hashes(blocks))
+	wasEvicted := slices.ContainsFunc(removals, func(removal tier.RemovalRecord) bool {
+		return removal.Reason == tier.RemovalEvicted && removal.At.After(began.Add(-time.Second))
+	})
+	if wasEvicted && p.isFullFor(q.ns.Tenant) {
+		w.count("save that a full node evicted at once", nil)
+		return
+	}
+
 	causes := slices.Concat(w.history.around(began).outages(),
 		w.history.around(began).with(failsDisk, failsBucket), w.history.with(damagesDisk))
 	if len(causes) == 0 {
@@ -625,9 +636,17 @@ func (w *world) checkGrantHits(g *grant) error {
 
 // checkHitsWhatPeersHold: a node hits the longest prefix that the nodes in service hold together.
 func (w *world) checkHitsWhatPeersHold(p *process, q *prompt) error {
+	hashes := q.hashes(q.blocks)
 	var holders [][]paging.PartSet
 	for _, holder := range w.serving() {
-		holders = append(holders, holder.storedParts(q.ns, q.hashes(q.blocks)))
+		// The scan leaves out borrowed copies, which no peer may rely on; see ADR 37.
+		held := make([]paging.PartSet, q.blocks)
+		holder.inside.Hierarchy.ScanBlocks(func(block tier.BlockState) {
+			if i := slices.Index(hashes, block.ID.Hash); i >= 0 && block.ID.Namespace == q.ns.id {
+				held[i] = block.Parts
+			}
+		})
+		holders = append(holders, held)
 	}
 	if usable := q.ns.usablePrefix(q.blocks, holders); usable > 0 {
 		return p.load(q, usable)
