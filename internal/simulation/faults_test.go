@@ -191,6 +191,11 @@ func (w *world) canLose(victim *process) bool {
 		if p := m.process; p != nil && !p.isWiped {
 			survives[p.inside.NodeID] = p != victim
 			configurations = append(configurations, p.voters())
+
+			// The leader may have just decided to promote the victim.
+			if !slices.Contains(p.voters(), victim.inside.NodeID) && !victim.config().NeverVote {
+				configurations = append(configurations, append(p.voters(), victim.inside.NodeID))
+			}
 		}
 	}
 	return !slices.ContainsFunc(configurations, func(voters []ids.NodeID) bool { return !isMajority(survives, voters) })

@@ -26,6 +26,7 @@ var scenarios = map[string]func(*world){
 	"wipe-drained":           wipeDrainedRepeatedly,
 	"repeated-drain":         repeatDrainWithoutQuorum,
 	"drain-beside-shutdown":  drainBesideShutdown,
+	"last-node-gets-a-peer":  addPeerDuringLastDrain,
 	"scale-in":               scaleIn,
 	"scale-away":             scaleAwayAndReturn,
 	"scale-to-zero":          scaleToZero,
@@ -190,6 +191,24 @@ func drainBesideShutdown(w *world) {
 		}
 		drain.Wait()
 	}
+}
+
+// addPeerDuringLastDrain starts a node while the last one uploads its pages. The sessions were to stay, and must now
+// move after all.
+func addPeerDuringLastDrain(w *world) {
+	w.form(shape{machines: 1, hasBucket: true, hasVoters: oneIn(2)})
+	m := w.longSession().owner
+	repair := w.inject(fault{"fail-bucket", failsBucket, failBucket}, m)
+	w.bucket.failure = errBucketHangs
+
+	var peer sync.WaitGroup
+	peer.Go(func() {
+		time.Sleep(2 * time.Second)
+		w.join(w.addMachine())
+		repair()
+	})
+	w.expect(w.maintain(m, w.drain))
+	peer.Wait()
 }
 
 // scaleIn drains and stops all nodes but one, and removes them only at the end.

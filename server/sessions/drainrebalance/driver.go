@@ -350,7 +350,9 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 // whole directory, so it is rate-limited and skipped while a node without sessions evacuates,
 // because it gets no new ones.
 func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
-	copying := d.evacuationStatus != nil && !d.evacuationStatus.GetEnded() && d.blockingCount.owned == 0
+	// The last node's sessions must move after all if a peer appears, and its evacuation then waits for that.
+	hasSessions := d.blockingCount.owned+d.blockingCount.staying > 0
+	copying := d.evacuationStatus != nil && !d.evacuationStatus.GetEnded() && !hasSessions
 	if now := time.Now(); d.countedAt.IsZero() || (!copying && now.Sub(d.countedAt) >= countInterval) {
 		before := d.blockingCount.backups + d.blockingCount.awaitingTakeover
 		d.blockingCount = d.r.countSessions(toNodeID(p.GetNode()))
