@@ -485,7 +485,7 @@ func (w *world) findConnectedMajority() []*process {
 func (w *world) isConnectedMajority(group []*process) bool {
 	nodes := map[ids.NodeID]bool{}
 	for _, p := range group {
-		isCutOff := slices.ContainsFunc(group, func(other *process) bool { return !w.network.Connected(p.index, other.index) })
+		isCutOff := slices.ContainsFunc(group, func(other *process) bool { return !w.network.carriesRaft(p.index, other.index) })
 		if isCutOff || !p.isServing() || p.logHangs > 0 {
 			return false
 		}

@@ -249,8 +249,10 @@ func cutLink(w *world, in *incident) func() {
 
 func delayLink(w *world, in *incident) func() {
 	peer := w.addPeer(in)
-	w.network.SetDelay(in.victim.index, peer.index, rand.N(300*time.Millisecond))
-	return func() { w.network.SetDelay(in.victim.index, peer.index, 0) }
+	slowed, latency := link{in.victim.index, peer.index}, rand.N(300*time.Millisecond)
+	w.logf("delay of %v from %s to %s", latency, in.victim, peer)
+	w.network.delay(slowed, latency)
+	return func() { w.network.delay(slowed, 0) }
 }
 
 func resetConnections(w *world, in *incident) func() {

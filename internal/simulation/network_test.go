@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/server/cluster/member"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 const (
@@ -35,7 +36,8 @@ type link struct{ from, to int }
 // network adds datagrams and overlapping cuts to the streams of a Fabric.
 type network struct {
 	*clustertest.Fabric
-	cuts   map[link]int             // how many faults cut each link
+	cuts   map[link]int // how many faults cut each link
+	delays [maxMachines][maxMachines]time.Duration
 	gossip map[int]*gossipTransport // the latest of each machine
 }
 
@@ -53,6 +55,18 @@ func (n *network) cut(links ...link) (repair func()) {
 	}
 	change(1)
 	return func() { change(-1) }
+}
+
+func (n *network) delay(l link, latency time.Duration) {
+	n.delays[l.from][l.to] = latency
+	n.SetDelay(l.from, l.to, latency)
+}
+
+// carriesRaft reports whether two machines can form a quorum. A leader steps down unless its followers answer within
+// four fifths of the election timeout, and its heartbeats take up to another fifth to start.
+func (n *network) carriesRaft(a, b int) bool {
+	roundTrip := n.delays[a][b] + n.delays[b][a]
+	return n.Connected(a, b) && roundTrip < config.DefaultElectionTimeout*3/5
 }
 
 // address returns a loopback address, because a client sends its token to no other without TLS.

@@ -27,6 +27,7 @@ var scenarios = map[string]func(*world){
 	"repeated-drain":         repeatDrainWithoutQuorum,
 	"drain-beside-shutdown":  drainBesideShutdown,
 	"last-node-gets-a-peer":  addPeerDuringLastDrain,
+	"drain-of-a-target":      drainTargetOfDrain,
 	"scale-in":               scaleIn,
 	"scale-away":             scaleAwayAndReturn,
 	"scale-to-zero":          scaleToZero,
@@ -209,6 +210,42 @@ func addPeerDuringLastDrain(w *world) {
 	})
 	w.expect(w.maintain(m, w.drain))
 	peer.Wait()
+}
+
+// drainTargetOfDrain drains a node that has just taken the cold blocks of another drain. The remaining node is full of
+// hotter ones, which is no reason for either drain to fail.
+func drainTargetOfDrain(w *world) {
+	w.form(shape{machines: 3})
+	source, target, full := w.fleet[0], w.fleet[1], w.fleet[2]
+	save := func(m *machine, prompts int) {
+		for range prompts {
+			q := w.namespaces[2].newPrompt(8 * turnBlocks) // of the RAM-only tenant, whose blocks are not spilled
+			w.expect(m.process.save(q, 0, q.blocks, true /* isLocal */))
+		}
+		time.Sleep(2 * time.Second)
+	}
+	save(source, 2)
+
+	// The drain waits for this grant's pages, after it has moved the cold blocks.
+	late := w.namespaces[0].newPrompt(turnBlocks)
+	must(must(source.process.engine(late.ns)).Grant(w.ctx, late.ns.id, late.hashes(late.blocks), time.Minute))
+	var drains sync.WaitGroup
+	w.expect(w.maintain(full, func(m *machine) error {
+		w.expect(w.drain(m))
+		drains.Go(func() { w.expect(w.maintain(source, w.drain)) })
+		time.Sleep(2 * time.Second)
+		save(source, 1)
+		save(full, 10)
+		return nil
+	}))
+
+	time.Sleep(time.Second) // for all replicas to show the undrain
+	w.expect(w.maintain(target, func(m *machine) error {
+		w.expect(w.drain(m))
+		w.expect(source.process.save(late, 0, late.blocks, true /* isLocal */))
+		drains.Wait()
+		return nil
+	}))
 }
 
 // scaleIn drains and stops all nodes but one, and removes them only at the end.

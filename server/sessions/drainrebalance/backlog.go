@@ -184,7 +184,10 @@ func (bl *backlog) scan(
 					allClaimed = allClaimed && b.isClaimed()
 				case b.Rank == tier.RankGranted: // finishGrants confirms it
 				case held == nil:
-					f(b, outcome{cause: leftUnreachable})
+					// If the remaining peers have declined hotter blocks, no pass offers this one again. It must then
+					// have their cause, or the loss of one peer would fail the drain in every attempt.
+					b.peer = ids.NodeID{}
+					f(b, outcome{cause: cmp.Or(bl.floorCause(b), leftUnreachable)})
 				default:
 					b.peer = ids.NodeID{} // the claim is stale
 					f(b, outcome{cause: leftPeersFull})
