@@ -67,7 +67,7 @@ type Attachment struct {
 
 	instance      *kvtierv1.EngineInstance // how request routers find the engine, or nil
 	wantsPresence bool                     // the engine maps its tenant's presence table
-	privateHashes atomic.Bool              // see SetPrivateHashes
+	privateReason atomic.Pointer[string]   // nil until SetPrivateHashes is called
 
 	auditFailure atomic.Pointer[kvtierv1.AuditFailure] // nil unless the engine has reported one
 	refusal      atomic.Pointer[layoutRefusal]         // see RecordRegistration
@@ -315,9 +315,6 @@ func (a *Attachment) Touch(req tier.FetchRequest, exclusive bool) error {
 	req.Engine = a.user()
 	return a.mgr.hier.Touch(req)
 }
-
-// SetPrivateHashes records that the engine's block hashes no longer follow from its tokens.
-func (a *Attachment) SetPrivateHashes() { a.privateHashes.Store(true) }
 
 // describeInstance returns the attachment's engine with the namespaces that it uses.
 func (a *Attachment) describeInstance() *kvtierv1.EngineInstance {

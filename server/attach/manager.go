@@ -271,7 +271,7 @@ func (m *Manager) Instances(tenant string) (out []*kvtierv1.EngineInstance) {
 // have private hashes.
 func (m *Manager) Namespaces(tenant string, privateOnly bool) (ids [][]byte) {
 	for _, a := range m.attachments.all() {
-		if a.caller.Tenant == tenant && a.Err() == nil && (!privateOnly || a.privateHashes.Load()) {
+		if a.caller.Tenant == tenant && a.Err() == nil && (!privateOnly || a.privateReason.Load() != nil) {
 			ids = append(ids, a.recentNamespaces()...)
 		}
 	}

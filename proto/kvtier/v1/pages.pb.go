@@ -610,7 +610,10 @@ func (*AttachRequest_CpuCopies) isAttachRequest_Message() {}
 // PrivateHashes says that the engine salts its block hashes with a value of its own, as it does after
 // a weight update. Until the stream ends, token queries fail for its namespaces on this node.
 type PrivateHashes struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Why the engine shares no pages, for the node's status, which shows 512 characters. A later message
+	// replaces it. Empty: engines with the same weights have the same salt. Release 0.3 ignores this field.
+	Reason        string `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -643,6 +646,13 @@ func (x *PrivateHashes) ProtoReflect() protoreflect.Message {
 // Deprecated: Use PrivateHashes.ProtoReflect.Descriptor instead.
 func (*PrivateHashes) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *PrivateHashes) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
 }
 
 // AuditFailure says that the engine has recomputed several stored pages and got other values. The
@@ -5023,8 +5033,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\raudit_failure\x18\v \x01(\v2\x17.kvtier.v1.AuditFailureH\x00R\fauditFailure\x125\n" +
 	"\n" +
 	"cpu_copies\x18\f \x01(\v2\x14.kvtier.v1.CpuCopiesH\x00R\tcpuCopiesB\t\n" +
-	"\amessage\"\x0f\n" +
-	"\rPrivateHashes\"G\n" +
+	"\amessage\"'\n" +
+	"\rPrivateHashes\x12\x16\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\"G\n" +
 	"\fAuditFailure\x12\x18\n" +
 	"\astopped\x18\x01 \x01(\bR\astopped\x12\x1d\n" +
 	"\n" +

@@ -12,6 +12,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/node/aliases"
 )
 
 // Purge invalidates the cached pages of the selected namespaces on all nodes. It fails if the
@@ -42,13 +43,20 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 		}
 		noMatch := len(matches.GetNamespaces()) == 0
 		isStored := matches.GetInObjectStore()
-		if noMatch && !isStored && len(matches.GetUnreachableNodes()) == 0 && len(matches.GetUnreadDisks()) == 0 {
+		allAnswered := len(matches.GetUnreachableNodes()) == 0 && len(matches.GetUnreadDisks()) == 0
+		if noMatch && !isStored && allAnswered {
 			return nil, fmt.Errorf("nothing matches %v; see kvtier namespaces: %w", selector, paging.ErrNotFound)
 		}
-		if noMatch || isStored || matches.GetTruncated() {
-			selectors = s.Locator.Resolve(selector)
-		} else {
-			selectors = purgeSelectors(selector, matches.GetNamespaces())
+
+		// The shared path names many models, so a match for one does not show that the list has them all.
+		mayOmitModels := selector.Model == aliases.SharedPath && !allAnswered
+		selectors = purgeSelectors(selector, matches.GetNamespaces())
+		if noMatch || isStored || mayOmitModels || matches.GetTruncated() {
+			for _, resolved := range s.Locator.Resolve(selector) {
+				if !slices.Contains(selectors, resolved) {
+					selectors = append(selectors, resolved)
+				}
+			}
 		}
 	}
 

@@ -5,16 +5,22 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/node/aliases"
 )
 
 // AliasesOf returns the other names of the model of ns, whose ID is id, that any node has recorded.
 func (l *Locator) AliasesOf(id paging.NamespaceID, ns *paging.Namespace) []string {
-	aliases := slices.Clone(l.Aliases.Of(ns))
+	names := slices.Clone(l.Aliases.Of(ns))
 	if l.Cluster.Node() != nil {
-		l.Cluster.Node().Directory().Read(func(s *dirstate.State) { aliases = append(aliases, s.Aliases(id)...) })
+		l.Cluster.Node().Directory().Read(func(s *dirstate.State) { names = append(names, s.Aliases(id)...) })
 	}
-	slices.Sort(aliases)
-	return slices.Compact(aliases)
+
+	// Recorded aliases can be displaced by newer ones, but a purge of the path must always find the model.
+	if aliases.IsAtSharedPath(ns.Layout.Model) {
+		names = append(names, aliases.SharedPath)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // HasName reports whether name is the model of ns, whose ID is id, or one of its aliases.
@@ -30,14 +36,24 @@ func (l *Locator) Resolve(s paging.Selector) paging.Selection {
 		return selection
 	}
 
-	for id, ns := range l.Namespaces() {
-		inTenant := s.Tenant == "" || s.Tenant == ns.Tenant
-		if !inTenant || ns.Layout.Model == s.Model || !l.HasName(id, ns, s.Model) {
-			continue
-		}
-		resolved := paging.Selector{Tenant: ns.Tenant, Model: ns.Layout.Model, Namespace: s.Namespace}
+	add := func(tenant, model string) {
+		resolved := paging.Selector{Tenant: tenant, Model: model, Namespace: s.Namespace}
 		if !slices.Contains(selection, resolved) {
 			selection = append(selection, resolved)
+		}
+	}
+	for id, ns := range l.Namespaces() {
+		inTenant := s.Tenant == "" || s.Tenant == ns.Tenant
+		if inTenant && ns.Layout.Model != s.Model && l.HasName(id, ns, s.Model) {
+			add(ns.Tenant, ns.Layout.Model)
+		}
+	}
+
+	// Like any checkpoint's name, the path must also select pages that are only in the object store or on an
+	// offline disk. The node no longer knows their namespaces.
+	if s.Model == aliases.SharedPath {
+		for _, recorded := range l.Aliases.AtSharedPath(s.Tenant) {
+			add(recorded.Tenant, recorded.Model)
 		}
 	}
 	return selection

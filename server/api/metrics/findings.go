@@ -82,6 +82,7 @@ func (m *Monitor) Warnings(findings []Finding) (warnings []string) {
 	warnings = append(warnings, m.brokenGrants()...)
 	warnings = append(warnings, refusedGrants(m.history.windowStart().grants, m.sampleGrantAnswers())...)
 	warnings = append(warnings, m.Attachments.RefusedLayouts()...)
+	warnings = append(warnings, m.Attachments.PrivateCaches()...)
 	for _, failed := range m.Attachments.FailedAudits() {
 		warnings = append(warnings, failed.String())
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -63,6 +64,9 @@ func (m *Monitor) namespacesInUse(engines []*kvtierv1.EngineNamespaces) map[mode
 			used.engines[engine] = true
 		}
 		for _, name := range append(m.Locator.AliasesOf(id, ns), ns.Layout.Model) {
+			if name == aliases.SharedPath && aliases.IsAtSharedPath(ns.Layout.Model) {
+				continue // unrelated models have this name
+			}
 			key := modelKey{ns.Tenant, name}
 			if len(byName[key]) < maxLayoutsPerName && !slices.Contains(byName[key], used) {
 				byName[key] = append(byName[key], used)

@@ -252,7 +252,7 @@ func (s *attachStream) dispatch(m *kvtierv1.AttachRequest) error {
 		s.serveLookups(msg.Lookups)
 		return nil
 	case *kvtierv1.AttachRequest_PrivateHashes:
-		s.att.SetPrivateHashes()
+		s.att.SetPrivateHashes(msg.PrivateHashes.GetReason())
 		return nil
 	case *kvtierv1.AttachRequest_AuditFailure:
 		s.att.SetAuditFailure(msg.AuditFailure)

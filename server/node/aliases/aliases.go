@@ -10,6 +10,7 @@ import (
 	"maps"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -20,6 +21,13 @@ import (
 
 // maxModels limits the models with aliases per tenant. The one that changed longest ago is forgotten.
 const maxModels = 128
+
+// SharedPath is where KServe puts every model. The adapters call such a model "/mnt/models#NAME", after its
+// first served name, and the path is an alias of them all.
+const SharedPath = "/mnt/models"
+
+// IsAtSharedPath reports whether a model's name consists of SharedPath and a served name.
+func IsAtSharedPath(model string) bool { return strings.HasPrefix(model, SharedPath+"#") }
 
 // format is the version of datadir.AliasFile.
 const format = 1
@@ -86,6 +94,22 @@ func (t *Table) Of(ns *paging.Namespace) []string {
 		}
 	}
 	return nil
+}
+
+// AtSharedPath returns a selector for each recorded model at SharedPath. An empty tenant means all.
+func (t *Table) AtSharedPath(tenant string) (selection paging.Selection) {
+	if t == nil {
+		return nil
+	}
+	for owner, models := range *t.byTenant.Load() {
+		inTenant := tenant == "" || tenant == owner
+		for _, m := range models {
+			if inTenant && IsAtSharedPath(m.Model) {
+				selection = append(selection, paging.Selector{Tenant: owner, Model: m.Model})
+			}
+		}
+	}
+	return selection
 }
 
 // Add records further aliases of a namespace's model, and saves the table if any is new.

@@ -116,7 +116,8 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 		fmt.Fprintf(
 			p.stderr,
 			"warning: the object store holds %d other model(s) that no node knows. If %q is a served "+
-				"name of one, its pages stay there: purge it by its real name, or with --tenant and no --model\n",
+				"name or the shared path of one, its pages stay there: purge it by its real name, "+
+				"or with --tenant and no --model\n",
 			matched.UnknownStoredModels,
 			selector.Model,
 		)

@@ -119,8 +119,10 @@ class AttachRequest(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ..., private_hashes: _Optional[_Union[PrivateHashes, _Mapping]] = ..., audit_failure: _Optional[_Union[AuditFailure, _Mapping]] = ..., cpu_copies: _Optional[_Union[CpuCopies, _Mapping]] = ...) -> None: ...
 
 class PrivateHashes(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("reason",)
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    reason: str
+    def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class AuditFailure(_message.Message):
     __slots__ = ("stopped", "stored_nan")
