@@ -24,6 +24,9 @@ const (
 	Current  Version = 0x0004
 )
 
+// SharedPathLabels is the version from which a pack's name shows that its model is at KServe's shared path.
+const SharedPathLabels Version = 0x0004
+
 // DrainByOffers is the version from which the record of a drain lists the blocks that it has left behind.
 const DrainByOffers Version = 0x0003
 

@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/runs"
+	"github.com/kvtier/kvtier/server/node/aliases"
 )
 
 // This file defines the names and contents of packs; see docs/reference/formats.md.
@@ -56,14 +57,18 @@ type scope struct {
 	generation    uint64
 }
 
-func scopeOf(id paging.NamespaceID, ns *paging.Namespace, generation uint64) scope {
-	return scope{labelOf(ns.Tenant), labelOf(ns.Layout.Model), id, generation}
+func scopeOf(id paging.NamespaceID, ns *paging.Namespace, generation uint64, gate *release.Gate) scope {
+	model := labelOf(ns.Layout.Model)
+	if aliases.IsAtSharedPath(ns.Layout.Model) && gate.Active() >= release.SharedPathLabels {
+		model = model.marked()
+	}
+	return scope{labelOf(ns.Tenant), model, id, generation}
 }
 
 // isSelectedBy is the equivalent of paging.Selector.Matches.
 func (s *scope) isSelectedBy(selector paging.Selector) bool {
 	return (selector.Tenant == "" || labelOf(selector.Tenant) == s.tenant) &&
-		(selector.Model == "" || labelOf(selector.Model) == s.model) &&
+		(selector.Model == "" || s.model.standsFor(selector.Model)) &&
 		(selector.Namespace == paging.NamespaceID{} || selector.Namespace == s.namespace)
 }
 

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -74,6 +75,7 @@ func (c *Config) inFlightBytes() int64 { return min(c.BudgetBytes/headroomDiviso
 type Node struct {
 	ID        ids.NodeID
 	Hierarchy *tier.Hierarchy
+	Gate      *release.Gate
 	Cluster   *cluster.Ref // nil on a standalone node, which is its own leader
 
 	// StableName is set if the node has no data directory. Unlike ID, it is the same after a restart.
@@ -507,11 +509,16 @@ func (s *Store) MayHold(selector paging.Selector) (found bool) {
 		return false
 	}
 
-	s.mu.Lock()
-	found = !s.listed || s.pollErr != nil || s.listErr != nil
-	s.mu.Unlock()
-	s.index.each(func(p *pack) { found = found || p.isSelectedBy(selector) })
+	found = s.isContentUnknown()
+	s.index.each(func(p *pack) { found = found || p.isSelectedBy(selector) || p.isAtPathOf(selector) })
 	return found
+}
+
+// isContentUnknown reports whether the node has yet to list the bucket, or has failed to.
+func (s *Store) isContentUnknown() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return !s.listed || s.pollErr != nil || s.listErr != nil
 }
 
 // UnknownModels counts the stored models that are not in known, and that selector may have meant by an alias.
@@ -525,12 +532,14 @@ func (s *Store) UnknownModels(selector paging.Selector, known map[paging.Namespa
 	type model struct{ tenant, name label }
 	named, tenant, unknown := labelOf(selector.Model), labelOf(selector.Tenant), map[model]bool{}
 	s.index.each(func(p *pack) {
-		if p.model != named && (selector.Tenant == "" || p.tenant == tenant) {
+		isSelected := p.model == named || p.model == named.marked() || p.isAtPathOf(selector)
+		if !isSelected && (selector.Tenant == "" || p.tenant == tenant) {
 			unknown[model{p.tenant, p.model}] = true
 		}
 	})
 	for _, ns := range known {
 		delete(unknown, model{labelOf(ns.Tenant), labelOf(ns.Layout.Model)})
+		delete(unknown, model{labelOf(ns.Tenant), labelOf(ns.Layout.Model).marked()})
 	}
 	return len(unknown)
 }

@@ -60,12 +60,16 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 		}
 	}
 
+	// The object store may have models at the shared path whose names no node knows any more.
+	selectors = boundSelectors(selectors)
+	unnamed, failure := s.Monitor.ObjectStore.UnnamedAtSharedPath(selector, selectors)
+	selectors = append(selectors, unnamed...)
+
 	// Generations ascend, so a node that has reached the last one has applied them all. Tenants choose their
 	// models' names and aliases, so a failure for one selector must not spare the others.
 	resp := &kvtierv1.PurgeResponse{}
 	var first uint64
-	var failure error
-	for _, selector := range boundSelectors(selectors) {
+	for _, selector := range selectors {
 		generation, err := s.Purges.Purge(ctx, selector, auth.CallerFrom(ctx).String())
 		if err == nil {
 			first, resp.Generation = cmp.Or(first, generation), generation
