@@ -162,6 +162,15 @@ def test_context_parallel_model_keeps_its_names_and_weights(adapter: Any, tmp_pa
     assert lookup(adapter(), keys) == []
 
 
+def test_one_task_stores_each_of_kserves_models_under_its_own_name(adapter: Any) -> None:
+    chat, code = (
+        object_keys(1, seed, model_name="/mnt/models", extra_attributes={MODEL_NAMES: [f"/mnt/models#{name}"]})
+        for seed, name in enumerate(("chat", "code"))
+    )
+    store(adapter(), chat + code, memory_objects(2, seed=1))
+    assert [lookup(adapter(), keys) for keys in (chat, code)] == [[0], [0]]
+
+
 @pytest.mark.parametrize("sign", ["attribute", "lookup"])
 def test_request_that_began_before_a_purge_stores_nothing(adapter: Any, node: Node, sign: str) -> None:
     l2_adapter = adapter()

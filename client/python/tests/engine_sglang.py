@@ -937,6 +937,15 @@ def test_namespace_has_the_names_and_hashes_of_the_engine(backend: Any, engine: 
     assert "chat" in layout.aliases
 
 
+def test_engine_at_kserves_path_reports_its_name_and_why_it_is_private(backend: Any, engine: Any, nodes: Nodes) -> None:
+    node = nodes()
+    engine(model_path="/mnt/models", served_model_name="chat")
+    with mock.patch.object(psutil.Process, "create_time", return_value=0):
+        layout = backend(pool("page_first"), on=node)._namespace().layout
+    assert (layout.model, layout.aliases[0]) == ("/mnt/models#chat", "/mnt/models")
+    eventually("the node to say why", lambda: "/mnt/models was modified after" in node.status())
+
+
 def test_stores_name_their_parents(backend: Any, parents: dict[bytes, bytes]) -> None:
     storage, hashes = backend(pool("page_first"), model_name="parents"), keys(4, seed=90)
     for first in (0, 2):

@@ -73,6 +73,9 @@ class FixedWeights:
         self.base_salt = b""
         self.salts = RequestSalts(self, has_adapters=False)
 
+    def report_to(self, client: Any) -> None:
+        pass
+
     def mark(self) -> None:
         pass
 

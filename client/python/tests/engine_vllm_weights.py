@@ -160,11 +160,13 @@ def test_replicas_share_again_only_after_their_reset(start: Start, node: Node, w
     assert hit(first, prompt(200)) == 96
     first.connector_scheduler.take_stats()
     assert first.metric("private") == 1
+    eventually("the node to say why", lambda: "reset its prefix cache" in node.status())
     eventually("token queries to fail", lambda: "updated its weights" in query_errors(node, weights))
 
     assert [engine.run(prompt(200)) for engine in (second, first, third)] == [[0], [192], [0]]
     first.connector_scheduler.take_stats()
     assert first.metric("private") == 0
+    eventually("the warning to end", lambda: "shares no pages" not in node.status())
 
     first.core.collective_rpc("reload_weights")
     first.workers[0].mixes = first.workers[1].mixes = False
@@ -357,6 +359,7 @@ def test_checkpoint_that_changes_during_startup(
         patch.setattr(SimulatedWorker, "determine_available_memory", lambda _: [swap(current), 1 << 30][1])
         engine = start_any(node, engine={"model": str(current)})
     assert f"shares no pages with others, because {current} changed" in vllm_log.text
+    eventually("the node to say why", lambda: f"{current} changed while" in node.status())
 
     other = start_any(node, engine={"model": str(current)})
     assert engine.run(prompt(100)) + other.run(prompt(200)) == [0, 0]

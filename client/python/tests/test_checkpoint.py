@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Callable
+import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from conftest import eventually
 
-from kvtier._integration.checkpoint import canonical_name, changed_since, checkpoint_digest, source_stamp
+from kvtier._integration.checkpoint import canonical_name, changed_since, checkpoint_digest, model_name, source_stamp
 
 
 def clock_tick(directory: Path) -> float:
@@ -87,6 +88,35 @@ def test_change_is_noticed(root: Path, change: str) -> None:
     assert changed_since(path, started)
 
 
+@pytest.fixture
+def sidecar_root(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The files of `root` in another mount namespace. In ours, their path has other files of the same names."""
+    mount_point = tmp_path_factory.mktemp("image")
+    shutil.copytree(root, mount_point, symlinks=True, dirs_exist_ok=True)
+    script = 'mount --bind "$0" "$1" && echo mounted && exec cat'
+    command = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, root, mount_point]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as sidecar:
+        assert sidecar.stdout.readline() == "mounted\n"
+        yield Path(f"/proc/{sidecar.pid}/root{mount_point}")
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("change", CHANGES)
+def test_checkpoint_in_another_container(root: Path, sidecar_root: Path, change: str) -> None:
+    (root / "only-there").symlink_to("current")
+    (root / "models").symlink_to(sidecar_root / "only-there/model")
+    paths = [str(root / "models"), str(sidecar_root / "current/model")]
+    stamps, started = {path: source_stamp(path) for path in paths}, clock_tick(root)
+    for path in paths:
+        assert source_stamp(path) == stamps[path] != ""
+        assert not changed_since(path, started)
+
+    CHANGES[change](root)
+    for path in paths:
+        assert source_stamp(path) != stamps[path]
+        assert changed_since(path, started)
+
+
 @pytest.mark.parametrize("folder", [".", "shards"])
 def test_index_chooses_the_weights(tmp_path: Path, folder: str) -> None:
     (tmp_path / folder).mkdir(exist_ok=True)
@@ -142,3 +172,17 @@ SNAPSHOT = "/hub/models--org--m/snapshots/" + "ab" * 20
 )
 def test_canonical_name(path: str, name: str) -> None:
     assert canonical_name(path) == name
+
+
+@pytest.mark.parametrize(
+    ("path", "served_name", "name"),
+    [
+        ("/mnt/models", "chat", "/mnt/models#chat"),
+        ("/mnt//models/", "org/chat", "/mnt/models#org/chat"),
+        ("/mnt/models/", "/mnt/models/", "/mnt/models"),
+        ("/mnt/models", None, "/mnt/models"),
+        *((path, "chat", path) for path in ("/mnt/models/llama", "/mnt/models2", "mnt/models", "org/m")),
+    ],
+)
+def test_served_name_counts_only_at_kserves_path(path: str, served_name: str | None, name: str) -> None:
+    assert model_name(path, served_name) == name

@@ -385,13 +385,18 @@ class Client:
             self._namespaces[ns.id] = ns
         return ns
 
-    def declare_private_hashes(self) -> None:
+    def declare_private_hashes(self, reason: str = "") -> None:
         """Tell the node that this engine's block hashes no longer follow from its tokens.
 
         Call it when a weight update changes their salt. Routers' token queries then report an error
         for the engine. It never waits or fails, and lasts until the client is closed.
+
+        Args:
+            reason: Why the engine shares no pages, which `kvtier status` shows until the next call. Leave it
+                empty if engines with the same weights have the same salt.
         """
-        self._reconnector.declare(pb.AttachRequest(private_hashes=pb.PrivateHashes()))
+        text = reason.encode(errors="replace").decode()  # it may quote a path that is not UTF-8
+        self._reconnector.declare(pb.AttachRequest(private_hashes=pb.PrivateHashes(reason=text)))
 
     def declare_audit_failure(self, stopped: bool, stored_nan: bool = False) -> None:
         """Tell the node that stored pages differ from what this engine computes.

@@ -26,7 +26,7 @@ import blake3
 import numpy as np
 
 from kvtier._integration import releases
-from kvtier._integration.checkpoint import canonical_name, checkpoint_digest, model_aliases, snapshot_commit
+from kvtier._integration.checkpoint import checkpoint_digest, model_aliases, model_name, served_part, snapshot_commit
 from kvtier._integration.compat import LMCACHE, check_engine
 from kvtier._integration.logs import log_failure
 from kvtier._integration.purges import KeyFences
@@ -65,7 +65,7 @@ _MAX_LOCKS = 1 << 16  # beyond this the oldest lock is dropped, and its load fet
 _MAX_PARENTS = 1 << 16  # looked-up keys whose parent is remembered for their store
 _CONTEXT_PARALLEL_SUFFIX = "##lmcache-dcp-layout"  # starts what LMCache then appends to the model's name
 
-_Scope = tuple[str, int, int]  # a key's model, rank and object group, which select its namespace
+_Scope = tuple[str, int, int, str]  # a key's model, rank, object group and `served_part`, which select its namespace
 
 
 class _SharedLease:
@@ -175,7 +175,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
         if cached is not None:
             return cached
-        model, rank, group = scope
+        model, rank, group, served_name = scope
         if not names:
             log.warning(
                 "the engine of %s uses LMCache's own connector, so changed weights and LoRA adapters go unnoticed "
@@ -183,7 +183,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 model,
             )
         checkpoint = model.partition(_CONTEXT_PARALLEL_SUFFIX)[0]
-        name, commit = canonical_name(checkpoint), snapshot_commit(checkpoint)
+        name, commit = model_name(checkpoint, served_name), snapshot_commit(checkpoint)
         model = name + model.removeprefix(checkpoint)
 
         # A connector that reports a snapshot under its hub name has put the commit into each key's salt.
@@ -481,13 +481,16 @@ def _counts_toward_hit_rate(scope: _Scope) -> bool:
 
     All ranks and groups read the same tokens, so only the first of each is counted.
     """
-    _, kv_rank, group = scope
+    _, kv_rank, group, _ = scope
     global_rank = (kv_rank >> 16) & 0xFF  # see ObjectKey.ComputeKVRank
     return global_rank == 0 and group == 0
 
 
 def _scope_of(key: Any) -> _Scope:
-    return key.model_name, key.kv_rank, key.object_group_id
+    # LMCache knows a model only by its path, so one task may combine the keys of several of KServe's models.
+    names = key.extra_attributes.get(MODEL_NAMES)
+    served_name = served_part(names[0]) if names else ""
+    return key.model_name, key.kv_rank, key.object_group_id, served_name
 
 
 def _group_by_scope(keys: Sequence[Any]) -> dict[_Scope, list[int]]:

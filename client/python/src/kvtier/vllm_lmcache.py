@@ -19,6 +19,7 @@ from lmcache.integration.vllm import lmcache_mp_connector
 from vllm.config import get_current_vllm_config_or_none
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 
+from kvtier._integration.checkpoint import served_part
 from kvtier._integration.compat import LMCACHE_CONNECTOR, check_engine
 from kvtier._integration.logs import use_vllm_logger
 from kvtier._integration.settings import CommonSettings, Options
@@ -69,6 +70,7 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
             dp_rank = vllm_config.parallel_config.data_parallel_index
             instance = EngineInstance(url.partition("://")[2], model, url, 0, dp_rank, aliases, type="LMCache")
         self._client = settings.connect("vllm-lmcache", staging_bytes=4096, instance=instance)
+        self._weights.report_to(self._client)
         self._latest_purge = self._client.latest_purge
         self._model_names = [model, *aliases]
         self._began_after: weakref.WeakKeyDictionary[Request, int] = weakref.WeakKeyDictionary()
@@ -93,7 +95,8 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
         """Return a salt that covers the request's own and its weights, within LMCache's limit of 128 characters."""
         salt = self._weights.salt(request)
         lora = request.lora_request
-        inputs = (request.cache_salt, self._weights.revision, os.urandom(16) if salt is None else salt)
+        revision = self._weights.revision + served_part(self._model_names[0])  # LMCache's keys have only the path
+        inputs = (request.cache_salt, revision, os.urandom(16) if salt is None else salt)
         adapter = lora and (lora.lora_name, lora.lora_path)  # a private salt does not tell adapters apart
         return blake3.blake3(repr((inputs, adapter)).encode()).hexdigest(16)
 

@@ -7,6 +7,7 @@ each tensor is sampled. A change to just a few embedding rows can go undetected.
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import logging
 import os
@@ -37,6 +38,9 @@ _MAX_SAMPLES_PER_TENSOR = 8
 _MAX_HEADER_BYTES = 100 << 20  # the safetensors limit
 _MAX_NAMES_BYTES = 1024  # of all aliases, so that they fit in an engine's registration for routing
 _READERS = 8  # parallel readers hide the latency of network filesystems
+_MAX_SYMLINKS = 40  # that Linux follows in one path
+_SHARED_PATH = "/mnt/models"  # where KServe puts every model; the node knows it too
+_PROCESS_ROOT = re.compile(r"/proc/\d+(/task/\d+)?/root")
 # A snapshot in the hub's cache, or a file or directory inside one.
 _SNAPSHOT = re.compile(
     r"(?P<repository>(.*/)?models--(?P<name>[^/]+))/snapshots/(?P<commit>[0-9a-f]{40})(?P<rest>/.*)?"
@@ -59,6 +63,22 @@ def canonical_name(path: str) -> str:
     """
     snapshot = _match_snapshot(path)
     return snapshot["name"].replace("--", "/") + (snapshot["rest"] or "") if snapshot else _tidy(path)
+
+
+def model_name(path: str, served_name: str | None) -> str:
+    """Return a model's name in namespaces: its `canonical_name`, and at KServe's path also its first served name."""
+    name = canonical_name(path)
+    if name != _SHARED_PATH or not served_name:
+        return name
+
+    is_default = canonical_name(served_name) == name  # an engine serves a model under its path unless told otherwise
+    return name if is_default else f"{name}#{served_name}"
+
+
+def served_part(name: str) -> str:
+    """Return the served name in a result of `model_name`, or "" if it has none."""
+    path, _, served_name = name.partition("#")
+    return served_name if path == _SHARED_PATH else ""
 
 
 def snapshot_commit(path: str, revision: str | None = None) -> str:
@@ -131,7 +151,8 @@ def model_aliases(model: str, *names: str | None) -> tuple[str, ...]:
     """
     snapshot = re.search(r"/models--([^/]+)/snapshots/[^/]+/?$", model)
     hub_name = snapshot[1].replace("--", "/") if snapshot else None
-    wanted = [name for name in dict.fromkeys((hub_name, *names)) if name and name != model]
+    shared_path = _SHARED_PATH if served_part(model) else None
+    wanted = [name for name in dict.fromkeys((hub_name, shared_path, *names)) if name and name != model]
     aliases: list[str] = []
     for name in wanted:
         fits = (
@@ -208,10 +229,13 @@ def changed_since(path: str, seconds: float) -> bool:
     """
     root = Path(path).expanduser().absolute()
     try:
-        entries = [root.resolve(), *_source_entries(root)]
-        if any(entry.lstat().st_ctime > seconds for entry in entries):
+        resolved, _ = _resolve(root)
+        entries = _source_entries(root)
+        stats = [resolved.stat(), *(entry.lstat() for entry in entries)]
+        if any(stat.st_ctime > seconds for stat in stats):
             return True
-        return any(_was_renamed(parent, seconds) for parent in {p for entry in entries for p in entry.parents})
+        parents = {parent for entry in (resolved, *entries) for parent in entry.parents}
+        return any(_was_renamed(parent, seconds) for parent in parents)
     except OSError:
         return True
 
@@ -225,13 +249,34 @@ def _was_renamed(directory: Path, seconds: float) -> bool:
 def _source_entries(root: Path) -> list[Path]:
     """Return a checkpoint's files, and the symlinks that lead to them."""
     files = [*_weight_files(root), *(root / name for name in _CONFIG_FILES if (root / name).is_file())]
-    return sorted({entry for file in files for entry in (*_symlinks(file), file.resolve())})
+    entries: set[Path] = set()
+    for file in files:
+        resolved, links = _resolve(file)
+        entries.update((resolved, *links))
+    return sorted(entries)
 
 
-def _symlinks(path: Path) -> list[Path]:
-    """Return the symlinks that are followed to resolve an absolute path, which must exist."""
-    links = [part for part in (path, *path.parents) if part.is_symlink()]
-    return links + [inner for link in links for inner in _symlinks(link.parent.resolve() / link.readlink())]
+def _resolve(path: Path) -> tuple[Path, list[Path]]:
+    """Return an absolute path without its symlinks, and the symlinks that were followed.
+
+    Unlike `Path.resolve`, this keeps /proc/PID/root. That link reads as "/", but the kernel follows it
+    into the other process's container, where KServe keeps an OCI model.
+    """
+    resolved, remaining = Path("/"), list(path.parts)
+    links: list[Path] = []
+    while remaining:
+        entry = resolved / remaining.pop(0)
+        if entry.name == "..":
+            is_root = _PROCESS_ROOT.fullmatch(str(resolved))
+            resolved = resolved if is_root else resolved.parent
+        elif _PROCESS_ROOT.fullmatch(str(entry)) or not entry.is_symlink():
+            resolved = entry
+        elif len(links) == _MAX_SYMLINKS:
+            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+        else:
+            links.append(entry)
+            remaining = [*entry.readlink().parts, *remaining]
+    return resolved, links
 
 
 def _weight_files(root: Path) -> list[Path]:

@@ -25,6 +25,7 @@ from kvtier._integration.checkpoint import (
     file_stamps,
     media_suffix,
     model_aliases,
+    model_name,
     snapshot_commit,
 )
 from kvtier.errors import InvalidError
@@ -173,7 +174,7 @@ def identify(revision: str, storage_name: str = "", params: Any = None) -> Engin
 
     # SGLang replaces the name on its command line with a path for ModelScope and GGUF models.
     path = args["model_path"]
-    model = canonical_name(path)
+    model = model_name(path, args["served_model_name"])
 
     # A hub name shares with a snapshot's path only if it is pinned to the commit. Otherwise it keeps the ID of 0.1.
     commit = snapshot_commit(path, args["revision"])

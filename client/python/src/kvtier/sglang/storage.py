@@ -325,7 +325,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         """Change this engine's hash salt, so that stored pages no longer match. Other engines still find them."""
         clear()
         if self._enabled:
-            self._client.declare_private_hashes()
+            self._client.declare_private_hashes("its storage backend was cleared: restart the engine")
 
     def close(self) -> None:
         if self._enabled:

@@ -50,6 +50,7 @@ class _State:
     store: Any = field(default_factory=torch.distributed.HashStore)  # replaced if there are other ranks
     changes: int | None = None  # the count in the store, once read
     is_polling: bool = False  # the count may have changed since startup
+    private_reason: str = ""  # the first one for which this rank has stopped sharing
 
 
 _state = _State()
@@ -118,17 +119,22 @@ def stop_sharing(reason: str) -> None:
     log.warning("kvtier: %s, so this engine shares no pages until it restarts", reason)
     _state.store.add(_CHANGES_KEY, 1)
     _state.is_polling = True
+    _state.private_reason = _state.private_reason or reason
+    _report(1)
 
 
 def report_updates_to(client: Client) -> None:
     """Make client declare its hashes private once the weights have changed."""
     _clients.add(client)
+    if _state.private_reason:
+        _report(1)
 
 
 def _report(count: int) -> None:
     if count:
+        reason = _state.private_reason or "the weights of a rank have changed"
         for client in _clients:
-            client.declare_private_hashes()
+            client.declare_private_hashes(f"{reason}: restart the engine")
 
 
 def update_count() -> int:
@@ -203,7 +209,6 @@ def _compare_weights() -> bool:
     if previous == _state.digest:
         return False
     stop_sharing("the weights have changed")
-    _report(1)
     return True
 
 

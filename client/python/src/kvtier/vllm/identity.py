@@ -84,7 +84,7 @@ def content_revision(vllm_config: VllmConfig) -> str:
         kv_dtype = getattr(speculative, "kv_cache_dtype", None)
         inputs = (
             speculative.method,
-            model_name(draft),
+            checkpoint.canonical_name(checkpoint_name(draft)),
             _revision(draft),
             kv_dtype,
             _fingerprint(vllm_config, draft),
@@ -159,7 +159,7 @@ def checkpoint_name(model: ModelConfig) -> str:
 
 def model_name(model: ModelConfig) -> str:
     """Return the model's name in namespaces and for routers. Use `checkpoint_name` to read its files."""
-    return checkpoint.canonical_name(checkpoint_name(model))
+    return checkpoint.model_name(checkpoint_name(model), model.served_model_name)
 
 
 def _revision(model: ModelConfig) -> str | None:

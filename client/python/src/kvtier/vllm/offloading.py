@@ -160,7 +160,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
         # Used only by the scheduler thread.
         self._salts: RequestSalts = engine["salts"]
-        self._base_salt = b""  # that the node and the event subscribers know of
+        self._salts.weights.report_to(self._client)
+        self._base_salt = b""  # that the event subscribers know of
         self._lookups: dict[OffloadKey, _Lookup] = {}
         self._request_keys: dict[str, set[OffloadKey]] = {}
         self._began_after: dict[str, int] = {}  # by request; see Client.latest_purge
@@ -347,10 +348,9 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         return succeeded, []
 
     def _announce_new_weights(self) -> None:
-        """Tell the node and the event subscribers if the stored chunks no longer match."""
+        """Tell the event subscribers if the stored chunks no longer match."""
         if self._salts.weights.base_salt != self._base_salt:
             self._base_salt = self._salts.weights.base_salt
-            self._client.declare_private_hashes()
             if self._events is not None:
                 self._events.clear()
 

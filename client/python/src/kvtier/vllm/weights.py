@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from vllm.v1.engine.core import EngineCore
     from vllm.v1.request import Request
 
+    from kvtier.client import Client
+
 log = logging.getLogger("kvtier")
 
 # The worker methods that vLLM calls on its own and that write no weights. Any other may.
@@ -65,6 +67,7 @@ class WeightTracker:
         self._adapters: dict[int, bytes] = {}  # digests by ID, of adapters that every worker has now
         self._settled: set[str] = set()  # IDs of requests that prepare_step has returned under _settled_inputs
         self._settled_inputs: Any = None
+        self._client: Client | None = None  # see report_to
 
         # The workers check the files only after this has read them.
         self.revision = identity.content_revision(vllm_config)
@@ -77,6 +80,7 @@ class WeightTracker:
             self.revision += f"+{digest.hex()[:32]}" if digest else ""
             problem = problem or ("" if digest else "neither local files, a revision nor a digest cover its weights")
 
+        self._problem = problem
         if problem:
             log.error("this engine shares no pages with others, because %s", problem)
         elif digest is None:
@@ -95,6 +99,28 @@ class WeightTracker:
             return problem
         is_consistent = len({source.files for source in sources}) == 1
         return "" if is_consistent else "its workers do not see the same checkpoint: copy it to all of their machines"
+
+    def report_to(self, client: Client) -> None:
+        """Tell the node, now and after each change, whether the hashes are salted and why the engine is private."""
+        self._client = client
+        if self.base_salt:
+            self._report()
+
+    def _report(self) -> None:
+        if self._client is not None:
+            self._client.declare_private_hashes(self._private_reason())
+
+    def _private_reason(self) -> str:
+        """Return why the engine shares no pages, with the fix, or "" if it does."""
+        if not self.is_private:
+            return ""
+        if self._problem:
+            return self._problem
+        if not self._can_digest:
+            return "its weights have no digest, and a reset or an update may have changed them: restart the engine"
+        if not self._resets_clear_all:
+            return "its weights may have changed, and another of its caches may have older blocks: restart the engine"
+        return "its weights may have changed, and its own cache may have older blocks: reset its prefix cache"
 
     # Calls that can change weights.
 
@@ -231,8 +257,11 @@ class WeightTracker:
 
         # Once the engine's cache is mixed, no digest can change the outcome until it is reset.
         is_readable = self._can_digest and not self._is_updating and not self._core.model_executor.is_sleeping
+        previous_salt = self.base_salt
         self._salts.set_weights(self._digest() if is_readable and self._salts.can_share else None)
         self._is_marked = False
+        if self.base_salt != previous_salt:
+            self._report()
 
     def _digest(self) -> bytes | None:
         digests = self._call_workers(loaded.digest_weights)
