@@ -27,6 +27,7 @@ tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py engine_vllm
 tests-lmcache      := engine_lmcache.py engine_lmcache_serve.py
 tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_linker.py engine_sglang_serve.py
 tests-run          := engine_run.py
+tests-stock        := engine_stock.py
 tests-examples     := engine_examples.py
 tests-sessions     := engine_vllm_sessions.py
 tests-events       := engine_vllm_events.py

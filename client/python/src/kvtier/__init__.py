@@ -11,6 +11,7 @@ Example:
 
 import logging
 
+from kvtier import _bundle  # noqa: F401  # first, because it provides what the others import
 from kvtier._memory.pool import Pool
 from kvtier._transport.target import default_socket
 from kvtier.client import Client
