@@ -30,6 +30,14 @@ const (
 	filterType    = "kvtier-filter"
 	sessionHeader = "x-session-id" // the header that vLLM reads
 
+	claudeCodeAgentHeader = "x-claude-code-agent-id"
+	codexThreadHeader     = "thread-id"
+
+	// If a subagent's session would exceed the node's limit, its parts keep this many bytes at each end.
+	maxSessionBytes  = 64
+	parentEndBytes   = 12
+	subagentEndBytes = 19
+
 	lookupTimeout   = time.Second // exceeds the 0.5 s that a node waits for a slow peer
 	maxIdleConns    = 64          // per node
 	maxResponseSize = 1 << 20
@@ -129,11 +137,46 @@ func (f *filter) TypedName() plugin.TypedName {
 func (f *filter) RequestHeader(_ context.Context, request *scheduling.InferenceRequest) error {
 	for _, header := range sessionHeaders {
 		if session := strings.TrimSpace(request.Headers[header]); session != "" {
-			request.Headers[sessionHeader] = session
+			request.Headers[sessionHeader] = sessionName(session, subagentOf(request.Headers))
 			break
 		}
 	}
 	return nil
+}
+
+// subagentOf returns the subagent that sent a request, or "" for the main agent.
+func subagentOf(headers map[string]string) string {
+	if agent := strings.TrimSpace(headers[claudeCodeAgentHeader]); agent != "" {
+		return agent
+	}
+
+	// Codex names every thread, and its main one after the session.
+	thread := headers[codexThreadHeader]
+	session := cmp.Or(headers[agentidentity.CodexSessionHeader], headers[agentidentity.CodexSessionHeaderLegacy])
+	if thread == session {
+		return ""
+	}
+	return strings.TrimSpace(thread)
+}
+
+// sessionName gives a subagent its own session, because its history would replace that of its parent's.
+// deploy/nginx.conf, which cannot hash, makes the same names.
+func sessionName(parent, subagent string) string {
+	if subagent == "" {
+		return parent
+	}
+	if name := parent + ":" + subagent; len(name) <= maxSessionBytes {
+		return name
+	}
+	return ends(parent, parentEndBytes) + ":" + ends(subagent, subagentEndBytes)
+}
+
+// ends shortens an ID to its first and last n bytes. It may begin with a time, or end with a team's name.
+func ends(id string, n int) string {
+	if len(id) <= 2*n {
+		return id
+	}
+	return id[:n] + id[len(id)-n:]
 }
 
 // Filter implements scheduling.Filter. The cache never fails a request, so it keeps every endpoint if

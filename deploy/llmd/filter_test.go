@@ -76,6 +76,31 @@ func TestFilter(t *testing.T) {
 	}
 }
 
+// The test of deploy/nginx.conf has the same cases.
+func TestEachAgentHasItsOwnSession(t *testing.T) {
+	raw, err := os.ReadFile("testdata/sessions.json")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var tests []struct {
+		Headers map[string]string
+		Session string
+	}
+	if err := json.Unmarshal(raw, &tests); err != nil {
+		t.Fatal(err)
+	}
+
+	for _, test := range tests {
+		request := &scheduling.InferenceRequest{Headers: test.Headers}
+		if err := new(filter).RequestHeader(t.Context(), request); err != nil {
+			t.Fatal(err)
+		}
+		if got := request.Headers[sessionHeader]; got != test.Session {
+			t.Errorf("%v has the session %q, want %q", test.Headers, got, test.Session)
+		}
+	}
+}
+
 func TestInvalidNodesAreRefused(t *testing.T) {
 	for _, nodes := range []string{`[]`, `["10.0.0.1:7445"]`, `["unix:///run/kvtier.sock"]`} {
 		raw := json.NewDecoder(strings.NewReader(fmt.Sprintf(`{"nodes": %s}`, nodes)))

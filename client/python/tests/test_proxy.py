@@ -167,6 +167,32 @@ def test_session_headers_of_agents(engines: list[EchoEngine], proxy: Proxy) -> N
         eventually(header, lambda header=header: {send(proxy, header=header) for _ in range(8)} == {"first"})
 
 
+def route(proxy: Proxy, headers: dict[str, str]) -> tuple[str, str]:
+    """Return the engine that served a request, and the session that it was given."""
+    with urllib.request.urlopen(urllib.request.Request(proxy.url + PATH, b"{}", headers), timeout=120) as response:
+        name, (_, _, session, _) = json.load(response)
+    return name, session or ""
+
+
+def test_each_agent_has_its_own_session(engines: list[EchoEngine], proxy: Proxy) -> None:
+    cases = json.loads((ROOT / "deploy/llmd/testdata/sessions.json").read_text())
+    assert [route(proxy, case["headers"])[1] for case in cases] == [case["session"] for case in cases]
+
+    # The parent's migration takes the parent's pages, and leaves the subagent where it is.
+    first, second = engines
+    subagent = {"x-claude-code-session-id": "talk", "x-claude-code-agent-id": "a1"}
+    _, session = route(proxy, subagent)
+    first.adapter.request(SessionParams(session), HASHES[8:9]).end()
+    first.adapter.wait_for_blocks(session, 1)
+    migrate_session(first.adapter.client, "talk", "second")
+    wait_for_route(proxy, "second")
+    eventually("the subagent's route", lambda: {route(proxy, subagent)[0] for _ in range(8)} == {"first"})
+
+    first.node.kill()
+    with local_client(second.node) as client, client.fetch(client.register(VLLM_LAYOUT), HASHES[:4]) as lease:
+        assert lease.usable_blocks == 4
+
+
 def test_hints_reach_the_owner(engines: list[EchoEngine]) -> None:
     def hint(**fields: Any) -> Any:
         body = json.dumps({"session": "talk", **fields}).encode()
