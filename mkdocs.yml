@@ -51,6 +51,7 @@ nav:
       - guides/prompt-caching.md
       - guides/routers.md
       - guides/kubernetes.md
+      - guides/serving-stacks.md
       - guides/measure.md
       - guides/capacity.md
       - guides/traces.md
@@ -62,6 +63,7 @@ nav:
       - runbooks/replace-node.md
       - runbooks/lost-quorum.md
       - runbooks/rotate-certificates.md
+      - runbooks/publish.md
   - Reference:
       - reference/cli.md
       - reference/configuration.md

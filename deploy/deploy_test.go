@@ -148,6 +148,10 @@ func TestReleaseFiles(t *testing.T) {
 		mustRun(t, os.Getenv("KVTIER_BIN"), "serve", "--print-config", "--config", dir+"/etc/kvtier/kvtier.yaml")
 		expectOutput(t, elfMachine, "readelf", "-h", dir+"/kvtier")
 
+		mustRun(t, "tar", "-xf", "../dist/kvtier_"+version+"_gpu-check_"+arch+".tar.gz", "-C", dir)
+		mustRun(t, "test", "-x", dir+"/gpu-check/run.sh")
+		expectOutput(t, elfMachine, "readelf", "-h", dir+"/gpu-check/check")
+
 		machine := map[string]string{"amd64": "x86_64", "arm64": "aarch64"}[arch]
 		wheel := "../dist/kvtier-" + version + "-py3-none-manylinux2014_" + machine + ".whl"
 		contents := dir + "/wheel/kvtier-" + version

@@ -21,8 +21,9 @@ lint-python: $(PYENV)/ready
 lint-cuda: $(CUDA_H)/ready
 	$(PYTHON) gpu/cuda/abi_check.py "$$(dirname "$$(find $(CUDA_H)/ -name cuda.h)")"
 
-lint-workflows: $(K8S)/ready ## Check the GitHub workflows with actionlint (needs micromamba)
-	$(K8S)/bin/actionlint
+lint-workflows: $(K8S)/ready ## Check the GitHub workflows and the release's scripts (needs micromamba)
+	$(K8S)/bin/actionlint -shellcheck $(K8S)/bin/shellcheck
+	$(K8S)/bin/shellcheck deploy/packaging/*.sh deploy/image/python.sh
 
 vulncheck: $(TOOLS)/pip-audit/ready ## Look up known vulnerabilities of the binaries' and the Python client's dependencies
 	$(WITH_RELEASE_TOOLS) $(GO) run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./cmd/...

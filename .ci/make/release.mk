@@ -17,7 +17,7 @@ wheel: build ## Build a wheel with the Python package and the kvtier command int
 # One Go release builds all released binaries, so that anyone can reproduce them.
 WITH_RELEASE_TOOLS := GOTOOLCHAIN=go1.26.12 PATH="$$PATH:$(CURDIR)/$(K8S)/bin"
 
-dist: dist-packages $(K8S)/ready ## Build the archives, packages, wheels, chart, image and SBOMs of a release into dist/
+dist: dist-packages $(K8S)/ready ## Build the archives, packages, wheels, chart, image, GPU check and SBOMs of a release into dist/
 	$(WITH_RELEASE_TOOLS) PYTHON=$(PYTHON) deploy/packaging/dist.sh
 
 dist-packages:

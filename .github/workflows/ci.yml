@@ -37,4 +37,6 @@ jobs:
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - uses: mamba-org/setup-micromamba@v2
+      - name: Allow user namespaces, in which tests imitate containers
+        run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: make ${{ matrix.suite }}

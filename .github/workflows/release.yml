@@ -1,3 +1,4 @@
+# docs/runbooks/publish.md lists what this needs and produces.
 name: Release
 
 on:
@@ -5,22 +6,69 @@ on:
     tags: ["v*"]
 
 permissions:
-  contents: write
+  contents: read
+
+env:
+  REGISTRY: ghcr.io/${{ github.repository_owner }}
 
 jobs:
-  draft:
+  build:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
         with: {fetch-depth: 0, persist-credentials: false}
+      - name: Check that the tag is the version, or it would overwrite another release's images
+        run: grep -xF "version = \"${GITHUB_REF_NAME#v}\"" client/python/pyproject.toml
       - uses: actions/setup-go@v6
         with: {go-version: "1.26", check-latest: true}
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - uses: mamba-org/setup-micromamba@v2
+      - name: Allow user namespaces, in which buildah works without root
+        run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: sudo make dist-packages CI=true
       - run: make test-deploy
+      - uses: actions/upload-artifact@v6
+        with: {name: dist, path: dist, if-no-files-found: error}
+
+  # An image takes libraries from the machine that builds it, so each architecture has its own runner.
+  images:
+    needs: build
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    permissions: {contents: read, packages: write}
+    steps:
+      - uses: actions/checkout@v6
+        with: {persist-credentials: false}
+      - uses: actions/download-artifact@v7
+        with: {name: dist, path: dist}
+      - run: sudo make dist-packages CI=true
+      - run: sudo buildah login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<<"$TOKEN"
+        env:
+          TOKEN: ${{ github.token }}
+      - run: sudo --preserve-env=REGISTRY deploy/packaging/push.sh images
+
+  release:
+    needs: images
+    runs-on: ubuntu-24.04  # has helm and gh
+    timeout-minutes: 30
+    permissions: {contents: write, packages: write}
+    steps:
+      - uses: actions/checkout@v6
+        with: {fetch-depth: 0, persist-credentials: false}
+      - uses: actions/download-artifact@v7
+        with: {name: dist, path: dist}
+      - run: sudo make dist-packages CI=true
+      - run: |
+          sudo buildah login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<<"$TOKEN"
+          sudo helm registry login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<<"$TOKEN"
+        env:
+          TOKEN: ${{ github.token }}
+      - run: sudo --preserve-env=REGISTRY deploy/packaging/push.sh release
       - run: make release-draft
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,5 +1,6 @@
 #!/bin/bash
 # Builds every file of a release into dist/, and publishes nothing. "make dist" runs it with its tools on the PATH.
+# If REGISTRY is set, the chart names the image that push.sh puts there.
 set -euo pipefail
 RELEASE=$(sed -n 's/^version = "\(.*\)"/\1/p' client/python/pyproject.toml)
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
@@ -20,6 +21,9 @@ for target in amd64 arm64; do
 done
 cp -r deploy/helm/kvtier "$work/chart"
 cp LICENSE "$work/chart"
+if [ -n "${REGISTRY-}" ]; then
+	sed -i "s|^  repository: kvtier$|  repository: ${REGISTRY,,}/kvtier|" "$work/chart/values.yaml"
+fi
 helm package "$work/chart" --version "$RELEASE" --app-version "$RELEASE" --destination dist
 
 # The image has the archive's binary and this machine's libraries, in place of the Dockerfile's build stage.
@@ -31,6 +35,12 @@ deploy/image/rootfs.sh "$work"/goreleaser/kvtier_linux_"$arch"*/kvtier dist/THIR
 	--build-context "build=$work/image" -f deploy/Dockerfile "$work/image"
 "${buildah[@]}" push --quiet "kvtier:$RELEASE" "docker-archive:$image:kvtier:$RELEASE"
 "${buildah[@]}" rmi --all >/dev/null
+
+for target in amd64 arm64; do
+	GOARCH=$target make gpu-check GPU_CHECK="$work/gpu-check" VERSION="$RELEASE"
+	cp LICENSE dist/THIRD_PARTY_NOTICES "$work/gpu-check"
+	tar --owner 0 --group 0 -czf "dist/kvtier_${RELEASE}_gpu-check_$target.tar.gz" -C "$work" gpu-check
+done
 
 # The packages have the same binaries as the archives.
 cd dist

@@ -1,4 +1,4 @@
-# No image is published. Build one from deploy/Dockerfile and push it to your registry.
+# A released chart names its image. Otherwise build one from deploy/Dockerfile and push it to your registry.
 image:
   repository: kvtier
   tag: ""  # default: the chart's appVersion
