@@ -24,6 +24,7 @@ func TestFrozenFormats(t *testing.T) {
 		(&Store{node: Node{StableName: "n"}}).owner(),
 	}))
 	frozen.Text(t, markerName, marker)
+	frozen.Text(t, "label at the shared path", fmt.Sprintf("%x", labelOf("/mnt/models#m").marked()))
 	frozen.Text(t, fmt.Sprintf(epochFormat, 2, "owner"), epochRecord)
 	frozen.JSON(t, holdsName, holdsRecord{formatVersion, encodeHolds([]hold{{ids.BlockKey{1, 15: 2}, 3, 4, 5}})})
 
