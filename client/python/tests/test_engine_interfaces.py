@@ -78,7 +78,7 @@ NOT_CHECKED = {
     *("cpu", "double", "modules", "is_floating_point"),
     *("digest", "hexdigest", "labels", "inc", "set"),  # blake3 and Prometheus
     *("to_dict", "architectures", "_commit_hash", "resolved"),  # Hugging Face's, and optional if private
-    *("page_table", "read_through", "weights", "prepare_step"),  # kvtier's own, passed through vLLM
+    *("page_table", "read_through", "weights", "prepare_step", "report_to"),  # kvtier's own, passed through vLLM
     "block_table",  # importing each attention backend to check it would need its kernels
     "close",  # SGLang calls it on a storage backend that has it
     "features",  # SGLang computes it, and its attributes are those of ServerArgs
