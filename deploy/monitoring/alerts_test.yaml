@@ -317,7 +317,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: kvtier, instance: a}
             exp_annotations:
-              summary: "The certificate of a expires within a week."
+              summary: "The certificate or CA of a expires within a week."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercertificateexpiring
 
   - interval: 1m

@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
@@ -9,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -38,6 +40,7 @@ type certBundle struct {
 	cert     *tls.Certificate
 	roots    *x509.CertPool // nil without a CA
 	identity Identity
+	notAfter time.Time         // see chainExpiry
 	sum      [sha256.Size]byte // digest of the files, to detect changes
 }
 
@@ -69,11 +72,12 @@ type CertReloader struct {
 
 // CertStatus describes the certificate in use and the reloads so far.
 type CertStatus struct {
-	Identity Identity
-	NotAfter time.Time
-	Reloads  uint64
-	Failures uint64 // rejected reloads
-	Reason   string // why the current files are rejected; empty if they are in use
+	Identity       Identity
+	NotAfter       time.Time // when the certificate or a CA that it depends on expires
+	CAExpiresFirst bool      // NotAfter is that of a CA, so renewing the certificate does not help
+	Reloads        uint64
+	Failures       uint64 // rejected reloads
+	Reason         string // why the current files are rejected; empty if they are in use
 }
 
 // LoadCerts reads the files. It returns paging.ErrInvalid if one is malformed. log may be nil.
@@ -151,20 +155,53 @@ func (r *CertReloader) parseFiles(c fileContents) (*certBundle, error) {
 	if bundle.identity, err = Identify(cert.Leaf); err != nil {
 		return nil, fmt.Errorf("%s: %w", r.files.Cert, err)
 	}
-	if r.files.CA == "" {
-		return bundle, nil
+
+	var roots []*x509.Certificate
+	if r.files.CA != "" {
+		if roots, err = parseCertificates(c.ca); err != nil {
+			return nil, fmt.Errorf("%s: %w", r.files.CA, err)
+		}
+		bundle.roots = x509.NewCertPool()
+		for _, root := range roots {
+			bundle.roots.AddCert(root)
+		}
 	}
 
-	roots, err := parseCertificates(c.ca)
+	chain, err := x509.ParseCertificates(slices.Concat(cert.Certificate...))
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", r.files.CA, err)
+		return nil, fmt.Errorf("%s: %w: %w", r.files.Cert, err, paging.ErrInvalid)
+	}
+	bundle.notAfter = chainExpiry(chain, roots)
+	return bundle, nil
+}
+
+// chainExpiry returns when a chain, which starts with its leaf, can no longer be verified against roots.
+//
+// While a CA is renewed or replaced, roots holds both the old and the new one, so the path that lasts longest
+// counts. x509's Verify cannot find that path once it has expired.
+func chainExpiry(chain, roots []*x509.Certificate) time.Time {
+	byExpiry := func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
+
+	var pathExpiries []time.Time
+	for i, cert := range chain {
+		for _, root := range roots {
+			isIssuer := bytes.Equal(cert.RawIssuer, root.RawSubject) && cert.CheckSignatureFrom(root) == nil
+			if isIssuer {
+				path := append(slices.Clone(chain[:i+1]), root)
+				pathExpiries = append(pathExpiries, slices.MinFunc(path, byExpiry).NotAfter)
+			}
+		}
+	}
+	if len(pathExpiries) > 0 {
+		return slices.MaxFunc(pathExpiries, time.Time.Compare)
 	}
 
-	bundle.roots = x509.NewCertPool()
-	for _, root := range roots {
-		bundle.roots.AddCert(root)
+	// No root has signed the chain, so the roots verify only clients. Those need at least one valid root.
+	needed := slices.Clone(chain)
+	if len(roots) > 0 {
+		needed = append(needed, slices.MaxFunc(roots, byExpiry))
 	}
-	return bundle, nil
+	return slices.MinFunc(needed, byExpiry).NotAfter
 }
 
 // current returns the certificates in use, reloading them first if a check is due.
@@ -262,11 +299,12 @@ func (r *CertReloader) Status() CertStatus {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return CertStatus{
-		Identity: bundle.identity,
-		NotAfter: bundle.cert.Leaf.NotAfter,
-		Reloads:  r.reloads.Load(),
-		Failures: r.failures.Load(),
-		Reason:   r.mu.reason,
+		Identity:       bundle.identity,
+		NotAfter:       bundle.notAfter,
+		CAExpiresFirst: bundle.notAfter.Before(bundle.cert.Leaf.NotAfter),
+		Reloads:        r.reloads.Load(),
+		Failures:       r.failures.Load(),
+		Reason:         r.mu.reason,
 	}
 }
 

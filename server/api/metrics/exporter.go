@@ -134,7 +134,8 @@ var (
 	tierReady   = newFamily("tier_ready", "1 if the tier stores pages, 0 otherwise.", "tier")
 	deviceBytes = newFamily("device_page_bytes", "Bytes of pages in the HBM of a device.", "device")
 	deviceReady = newFamily("device_ready", "1 if a device serves its HBM tier, 0 if it has failed.", "device")
-	certExpiry  = newFamily("tls_certificate_expiry_timestamp_seconds", "Unix time at which the certificate expires.")
+	certExpiry  = newFamily("tls_certificate_expiry_timestamp_seconds",
+		"Unix time at which the certificate or its CA expires, whichever is first.")
 	migrations  = newFamily("sessions_migrations_total", "Finished outgoing session migrations, by outcome.", "outcome")
 	portRefused = newFamily("peer_port_refused_total", "Peer connections refused, by reason.", "reason")
 

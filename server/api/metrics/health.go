@@ -163,7 +163,7 @@ func (m *Monitor) erasureProblems() (out []string) {
 	return out
 }
 
-// certificateProblems reports a failed certificate reload and an expired or expiring certificate.
+// certificateProblems reports a failed certificate reload and an expired or expiring certificate or CA.
 func (m *Monitor) certificateProblems() (out []string) {
 	if m.Certs == nil {
 		return nil
@@ -173,12 +173,17 @@ func (m *Monitor) certificateProblems() (out []string) {
 	if s.Reason != "" {
 		out = append(out, "tls: reload failed, still using the previous certificate: "+s.Reason)
 	}
+
+	subject := "certificate"
+	if s.CAExpiresFirst {
+		subject = "CA"
+	}
 	if left := time.Until(s.NotAfter); left <= 0 {
 		out = append(out,
-			fmt.Sprintf("tls: the certificate expired on %s; replace it", s.NotAfter.Format(time.RFC3339)))
+			fmt.Sprintf("tls: the %s expired on %s; replace it", subject, s.NotAfter.Format(time.RFC3339)))
 	} else if left < certExpiryWarning {
 		out = append(out,
-			fmt.Sprintf("tls: the certificate expires on %s; replace it", s.NotAfter.Format(time.RFC3339)))
+			fmt.Sprintf("tls: the %s expires on %s; replace it", subject, s.NotAfter.Format(time.RFC3339)))
 	}
 	return out
 }

@@ -184,5 +184,5 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires within a week."
+          summary: "The certificate or CA of {{ $labels.instance }} expires within a week."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercertificateexpiring
