@@ -279,7 +279,9 @@ def test_requests_do_not_undo_a_migration(nodes: Nodes, engines) -> None:
     assert owner_and_epoch(second_engine)[0] == "second"
 
 
-def start_mtls_nodes(nodes: Nodes, directory: Path, **listeners: str) -> tuple[Node, Node, dict[str, str]]:
+def start_mtls_nodes(
+    nodes: Nodes, directory: Path, host: str = "127.0.0.1", **listeners: str
+) -> tuple[Node, Node, dict[str, str]]:
     """Start two nodes that require mTLS, and return them with an engine's TLS settings."""
 
     def run_cert_command(*args: str) -> None:
@@ -290,7 +292,7 @@ def start_mtls_nodes(nodes: Nodes, directory: Path, **listeners: str) -> tuple[N
     run_cert_command("issue", "--dir", ".", "--client", "engine", "--role", "engine", "--tenant", "default")
     cluster: list[Node] = []
     for name in ("first", "second"):
-        run_cert_command("issue", "--dir", ".", "--node", name, "--host", "127.0.0.1", "--host", "kvtier.internal")
+        run_cert_command("issue", "--dir", ".", "--node", name, "--host", host, "--host", "kvtier.internal")
         membership_flags = {"join": cluster[0].peers} if cluster else {"bootstrap": "true"}
         files = {
             "tls_cert": f"node-{name}.pem",
@@ -305,17 +307,21 @@ def start_mtls_nodes(nodes: Nodes, directory: Path, **listeners: str) -> tuple[N
 
 
 @pytest.mark.e2e
-def test_migration_during_request_with_mtls(nodes: Nodes, engines, tmp_path: Path) -> None:
-    first, second, files = start_mtls_nodes(nodes, tmp_path)
+@pytest.mark.parametrize(("host", "tls_name"), [("127.0.0.1", ""), ("kvtier.invalid", "kvtier.invalid")])
+def test_migration_during_request_with_mtls(
+    nodes: Nodes, engines, tmp_path: Path, caplog, host: str, tls_name: str
+) -> None:
+    first, second, files = start_mtls_nodes(nodes, tmp_path, host)
     tls_flags = [word for key, file in files.items() for word in (f"--{key.replace('_', '-')}", file)]
-    assert check.main(["--address", first.address, *tls_flags]) == 0
+    assert check.main(["--address", first.address, "--tls-name", tls_name, *tls_flags]) == 0
     hashes = chain(12, 20)
     second_engine = engines(second)
 
     # Only an engine with TLS credentials can keep appending at the new owner.
     for session, want_blocks, settings in (
         ("without-tls", 10, {"dial_timeout": 4.0}),
-        ("with-tls", 20, {"cluster_tls": cluster_tls(dict(files))}),
+        ("wrong-name", 10, {"cluster_tls": cluster_tls(files), "tls_name": "other.invalid", "dial_timeout": 4.0}),
+        ("with-tls", 20, {"cluster_tls": cluster_tls(files), "tls_name": tls_name}),
     ):
         first_engine = engines(first, **settings)
         session_request = first_engine.request(SessionParams(session), hashes[:10])
@@ -328,6 +334,7 @@ def test_migration_during_request_with_mtls(nodes: Nodes, engines, tmp_path: Pat
             lambda first_engine=first_engine: not first_engine.tracker._sessions_in_use,
         )
         second_engine.wait_for_blocks(session, want_blocks)
+    assert "to which session wrong-name has moved" in caplog.text
 
 
 @pytest.mark.e2e

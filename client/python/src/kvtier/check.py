@@ -71,6 +71,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--tls-cert", default="", help="PEM file of the client certificate")
     parser.add_argument("--tls-key", default="", help="PEM file of the client certificate's private key")
     parser.add_argument(
+        "--tls-name", default="", help="name in the node's certificate, if not the --address host; also KVTIER_TLS_NAME"
+    )
+    parser.add_argument(
         "--host-pool",
         default="",
         help="check that /dev/shm can hold a vLLM host pool (cpu_bytes_to_use) of this size, e.g. 8GiB",
@@ -93,6 +96,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             socket,
             address=args.address,
             tls=cluster_tls(files) if args.address else None,
+            tls_name=args.tls_name,
             token=args.token,
             engine="kvtier.check",
             staging_bytes=1 << 20,

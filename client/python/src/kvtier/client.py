@@ -112,6 +112,7 @@ class Client:
         *,
         address: str = "",
         tls: grpc.ChannelCredentials | None = None,
+        tls_name: str = "",
         token: str = "",
         engine: str = "python",
         engine_version: str = "",
@@ -138,6 +139,8 @@ class Client:
             socket: Unix socket of a local node. Defaults to `default_socket()`.
             address: host:port of a remote node, instead of socket.
             tls: Credentials for address.
+            tls_name: Name to expect in the certificate of every node, instead of the host that is
+                dialed. Defaults to $KVTIER_TLS_NAME.
             token: Bearer token that selects the tenant. Defaults to $KVTIER_TOKEN.
             engine: Engine name shown in the node's status.
             engine_version: Engine version shown in the node's status.
@@ -174,7 +177,9 @@ class Client:
         if not socket and not address:
             socket = default_socket()
         # A token that came from a file, such as a Kubernetes secret, often ends in a newline.
-        self._target = Target(socket, address, tls, (token or os.environ.get("KVTIER_TOKEN", "")).strip())
+        token = (token or os.environ.get("KVTIER_TOKEN", "")).strip()
+        tls_name = tls_name or os.environ.get("KVTIER_TLS_NAME", "")
+        self._target = Target(socket, address, tls, token, tls_name)
         self._target.validate()
         self._cluster_tls = cluster_tls or tls
         if bool(group) != bool(group_secret) or (group_secret and not 16 <= len(group_secret) <= 64):
@@ -227,6 +232,7 @@ class Client:
         return Client(
             address=address,
             tls=self._cluster_tls,
+            tls_name=self._target.tls_name,
             token=self._target.token,
             call_timeout=self.timeouts.call,
             stall_timeout=self.timeouts.stall,

@@ -410,6 +410,13 @@ class SessionTracker:
         if evicted_client is not None:
             evicted_client.close()
         client = self._client.beside(address)
+        if not client.attached:
+            log.warning(
+                "cannot reach %s, to which session %s has moved, so its new blocks are not appended; "
+                "check the network, and tls_ca, tls_cert, tls_key and tls_name",
+                address,
+                tracked.params.session,
+            )
         with self.lock:
             cached = tracked.client = self._owner_clients.setdefault(address, client)
 

@@ -19,7 +19,7 @@ from kvtier.client import Client
 from kvtier.errors import InvalidError
 
 # The keys whose environment variable, such as KVTIER_TOKEN, is read by an adapter or by the node.
-_KEYS_WITH_VARIABLES = ("token", "engine_url", "tls_ca", "tls_cert", "tls_key", "prefill_rate")
+_KEYS_WITH_VARIABLES = ("token", "engine_url", "tls_ca", "tls_cert", "tls_key", "tls_name", "prefill_rate")
 
 
 def _flatten(values: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
@@ -151,6 +151,7 @@ class CommonSettings:
     staging_bytes: int
     prefill_rate: float  # tokens per second; 0 if unknown
     cluster_tls: grpc.ChannelCredentials | None  # for other nodes
+    tls_name: str  # empty: the client's default
 
     @classmethod
     def parse(cls, options: Options) -> CommonSettings:
@@ -164,6 +165,7 @@ class CommonSettings:
             staging_bytes=int(options.number("staging_bytes", 0)),
             prefill_rate=options.number("prefill_rate", 0),
             cluster_tls=cluster_tls({key: options.text(key) for key in ("tls_ca", "tls_cert", "tls_key")}),
+            tls_name=options.text("tls_name"),
         )
 
     def connect(self, engine: str, **overrides: Any) -> Client:
@@ -176,6 +178,7 @@ class CommonSettings:
             "staging_bytes": self.staging_bytes,
             "prefill_rate": self.prefill_rate,
             "cluster_tls": self.cluster_tls,
+            "tls_name": self.tls_name,
         }
         client = Client(self.socket, engine=engine, **arguments | overrides)
         warn_if_detached(client)

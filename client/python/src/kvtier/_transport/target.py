@@ -130,6 +130,7 @@ class Target:
     address: str = ""
     tls: grpc.ChannelCredentials | None = None
     token: str = field(default="", repr=False)
+    tls_name: str = ""  # expected in the node's certificate; empty for the host of address
 
     def validate(self) -> None:
         if bool(self.socket) == bool(self.address):
@@ -157,6 +158,8 @@ class Target:
         if self.socket:
             return grpc.insecure_channel(f"unix:{self.socket}", [*options, ("grpc.default_authority", "kvtier")])
         if self.tls is not None:
+            if self.tls_name:
+                options.append(("grpc.ssl_target_name_override", self.tls_name))
             return grpc.secure_channel(self.address, self.tls, options)
         return grpc.insecure_channel(self.address, options)
 
