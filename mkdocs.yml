@@ -61,6 +61,7 @@ nav:
       - runbooks/upgrade.md
       - runbooks/replace-node.md
       - runbooks/lost-quorum.md
+      - runbooks/lost-quorum-kubernetes.md
       - runbooks/rotate-certificates.md
   - Reference:
       - reference/cli.md
@@ -75,6 +76,7 @@ nav:
       - reference/vllm.md
       - reference/sglang.md
       - reference/cluster.md
+      - reference/kubernetes.md
       - reference/operations.md
       - reference/prompt-caching.md
       - reference/limits.md

@@ -15,13 +15,14 @@ import (
 )
 
 // This file runs a Kubernetes cluster: a control plane with CoreDNS, and servers with a kubelet and
-// containerd each. There is no kube-proxy, because the chart's only Service is headless.
+// containerd each. One kube-proxy serves all pods, as their gateway to the Services' addresses.
 
 const (
 	waitTimeout = 5 * time.Minute
 	waitFlag    = "--timeout=5m"
 
-	roots        = "../bin/kubernetes" // see testdata/fetch-roots.sh
+	roots        = "../bin/kubernetes"          // see testdata/fetch-roots.sh
+	released     = "../bin/kubernetes-released" // the previous release's binary and chart
 	registry     = "registry.test"
 	busyboxImage = "docker.io/library/busybox:1.37"
 	engineImage  = registry + "/engine:dev"
@@ -32,7 +33,7 @@ const (
 type cluster struct {
 	dir     string
 	cgroups []string
-	servers map[string]*exec.Cmd
+	servers map[string]*exec.Cmd // those with a GPU
 }
 
 // startCluster starts the control plane, and points kubectl and helm at it.
@@ -47,6 +48,9 @@ func startCluster(t *testing.T) *cluster {
 		ip link add lan address 02:00:00:00:00:ff type bridge
 		ip address add 10.88.0.1/16 dev lan
 		ip link set lan up
+
+		# These sysctls belong to the test's network namespace.
+		unshare --mount-proc sysctl --ignore net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=0
 
 		mkdir share
 		ln -s `+absolute(t, roots+"/server")+` root
@@ -71,7 +75,7 @@ func startCluster(t *testing.T) *cluster {
 	c.shell(t, `
 		mkdir -p busybox/bin
 		cp root/bin/busybox busybox/bin/
-		for name in chown sleep; do ln -s busybox busybox/bin/$name; done
+		for name in chown rm sleep; do ln -s busybox busybox/bin/$name; done
 		printf 'FROM scratch\nCOPY bin /bin\nCMD ["/bin/sleep", "1000000"]\n' >busybox/Dockerfile`)
 	c.buildImage(t, busyboxImage, "busybox")
 	c.export(t, busyboxImage)
@@ -81,6 +85,9 @@ func startCluster(t *testing.T) *cluster {
 	c.start(t, "scheduler", "kube-scheduler", common...)
 	c.start(t, "controllers", "kube-controller-manager", append(common, "--node-monitor-grace-period=10m")...)
 	c.start(t, "dns", "coredns")
+	c.start(t, "proxy", "kube-proxy", "--kubeconfig=share/kubeconfig", "--bind-address=10.88.0.1", "--masquerade-all",
+		"--iptables-localhost-nodeports=false", "--oom-score-adj=0", "--conntrack-max-per-core=0",
+		"--conntrack-tcp-timeout-established=0", "--conntrack-tcp-timeout-close-wait=0")
 	kubectl(t, "wait", "serviceaccount/default", "--for=create", waitFlag)
 	return c
 }
@@ -88,10 +95,12 @@ func startCluster(t *testing.T) *cluster {
 // buildImages builds the node's and the engine's image. Servers that start later will have them.
 func (c *cluster) buildImages(t *testing.T) {
 	// The build stage is replaced by its script, so that no base image has to be pulled.
-	const nodeImage = registry + "/kvtier:dev"
-	c.shell(t, `deploy/image/rootfs.sh "$KVTIER_BIN" /dev/null build/rootfs`)
-	c.buildImage(t, nodeImage, "--build-context build=build -f deploy/Dockerfile build")
-	c.export(t, nodeImage)
+	for tag, binary := range map[string]string{"dev": "$KVTIER_BIN", "released": absolute(t, released+"/kvtier")} {
+		nodeImage := registry + "/kvtier:" + tag
+		c.shell(t, `rm -rf build; deploy/image/rootfs.sh "`+binary+`" /dev/null build/rootfs`)
+		c.buildImage(t, nodeImage, "--build-context build=build -f deploy/Dockerfile build")
+		c.export(t, nodeImage)
+	}
 
 	// In place of vLLM's image, use one with Python, a stand-in for the vllm command, and the kvtier
 	// command, with which a hostile pod tries the admin API.
@@ -121,7 +130,7 @@ func (c *cluster) buildImage(t *testing.T, name, args string) {
 
 // export writes an image to the directory from which servers load their images.
 func (c *cluster) export(t *testing.T, image string) {
-	name, _, _ := strings.Cut(filepath.Base(image), ":")
+	name := strings.ReplaceAll(filepath.Base(image), ":", "-")
 	c.shell(t, fmt.Sprintf("%s push %s docker-archive:share/%s.tar:%[2]s", buildah, image, name))
 }
 
@@ -132,9 +141,7 @@ func (c *cluster) startServers(t *testing.T, numbers ...int) {
 	for _, number := range numbers {
 		name := fmt.Sprint("gpu-", number)
 		names = append(names, name)
-		check(t, os.Mkdir(c.path(name), 0o755))
-		args := []string{"--net", "deploy/testdata/server.sh", strconv.Itoa(number), c.path(name)}
-		c.servers[name] = c.start(t, name, "unshare", append(args, createCgroups(t, c.cgroups, name)...)...)
+		c.servers[name] = c.powerOn(t, name, number)
 	}
 
 	for _, name := range names {
@@ -144,6 +151,62 @@ func (c *cluster) startServers(t *testing.T, numbers ...int) {
 		kubectl(t, "label", "node/"+name, gpuLabel+"=true")
 		kubectl(t, "wait", "node/"+name, "--for=condition=Ready", waitFlag)
 	}
+}
+
+// startOrdinaryServer starts a server without a GPU, and gives it volumes of the default storage class.
+func (c *cluster) startOrdinaryServer(t *testing.T) {
+	c.powerOn(t, "cpu", 100)
+
+	// No volume is used twice, so there are enough for all steps.
+	c.shell(t, `
+		kubectl create -f - <<-END
+			apiVersion: storage.k8s.io/v1
+			kind: StorageClass
+			metadata: {name: local, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}
+			provisioner: kubernetes.io/no-provisioner
+		END
+		for i in $(seq 16); do
+			mkdir -p cpu/mnt/volume-$i/lost+found
+			cat <<-END
+				---
+				apiVersion: v1
+				kind: PersistentVolume
+				metadata: {name: volume-$i}
+				spec:
+				  storageClassName: local
+				  capacity: {storage: 32Gi}
+				  accessModes: [ReadWriteOnce]
+				  local: {path: /mnt/volume-$i}
+				  nodeAffinity:
+				    required:
+				      nodeSelectorTerms:
+				        - matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [cpu]}]
+			END
+		done | kubectl create -f -`)
+}
+
+// startBucket starts the object store of testdata/autoscaled.yaml.
+func (c *cluster) startBucket(t *testing.T) {
+	c.shell(t, `
+		mkdir bucket
+		echo '{"identities": [{"name": "test", "actions": ["Admin"],
+			"credentials": [{"accessKey": "key", "secretKey": "secret"}]}]}' >s3.json
+		kubectl create secret generic bucket \
+			--from-literal=AWS_ACCESS_KEY_ID=key --from-literal=AWS_SECRET_ACCESS_KEY=secret`)
+	c.start(t, "bucket", "weed", "server", "-dir=bucket", "-ip=10.88.0.1", "-master.volumeSizeLimitMB=256",
+		"-volume.max=100", "-volume.minFreeSpace=0", "-s3", "-s3.config=s3.json", "-s3.port.iceberg=0")
+	await(t, "the bucket exists", func() bool {
+		return succeeds("curl", "--fail", "--max-time", "60", "--noproxy", "*", "--user", "key:secret",
+			"--aws-sigv4", "aws:amz:us-east-1:s3", "--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+			"--request", "PUT", "http://10.88.0.1:8333/cache")
+	})
+}
+
+// powerOn starts a server, whose number selects its addresses.
+func (c *cluster) powerOn(t *testing.T, name string, number int) *exec.Cmd {
+	check(t, os.Mkdir(c.path(name), 0o755))
+	args := []string{"--net", "deploy/testdata/server.sh", strconv.Itoa(number), c.path(name)}
+	return c.start(t, name, "unshare", append(args, createCgroups(t, c.cgroups, name)...)...)
 }
 
 // powerOff kills every process of a server.

@@ -97,6 +97,9 @@ func TestChartTemplates(t *testing.T) {
 			"vllmExample.enabled=true,vllmExample.image=vllm", "disks.size=0,disks.paths={/a}",
 			"neverVoting.label=type", "neverVoting.values={spot}", "config.never-vote=true",
 			"terminationGracePeriodSeconds=15",
+			"config.directory-only=true", "config.remove-after-stop=1m", "removeAfterStop=soon",
+			"tls.createCA=true,tls.issuerRef.name=ca", `podLabels.app\.kubernetes\.io/name=other`,
+			"networkPolicy.enabled=true,hostNetwork=true", "networkPolicy.enabled=true,podMonitor.enabled=true",
 			"hostNetwork=true,secondaryNetworks={a}", "rdma=true,hostNetwork=true", "rdma=true,devices.rdma/hca=1",
 		} {
 			if exec.Command("helm", "template", chart, "--set", value).Run() == nil {

@@ -35,7 +35,7 @@ const (
 	// interruptRequest is the line with which the second copy asks for a SIGINT to the first.
 	interruptRequest = "interrupt now"
 
-	isolatedTimeout = 40 * time.Minute
+	isolatedTimeout = 60 * time.Minute
 )
 
 // interrupted is set after a signal from the user, so that no further test starts.

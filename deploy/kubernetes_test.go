@@ -28,18 +28,20 @@ const (
 // release is the Helm release under test.
 type release struct {
 	*cluster
-	guide    []string          // the guide's shell blocks
-	unused   map[string]bool   // those that have not run yet
-	sessions map[string]uint64 // the number of acknowledged blocks in each session
+	guide     []string          // the guide's shell blocks
+	unused    map[string]bool   // those that have not run yet
+	sessions  map[string]uint64 // the number of acknowledged blocks in each session
+	hasVoters bool              // otherwise, the GPU servers vote
 }
 
-// Follows docs/guides/kubernetes.md under three kubelets, and then operates the release. Each step
+// Follows docs/guides/kubernetes.md under real kubelets, and then operates the release. Each step
 // builds on the earlier ones.
 func TestKubernetes(t *testing.T) {
 	isolate(t, func(t *testing.T) {
-		r := &release{cluster: startCluster(t), sessions: map[string]uint64{}}
+		r := &release{cluster: startCluster(t), sessions: map[string]uint64{}, hasVoters: true}
 		r.readGuide(t)
 		r.buildImages(t)
+		r.startOrdinaryServer(t)
 		r.startServers(t, 1, 2, 3)
 
 		for _, step := range []struct {
@@ -48,16 +50,21 @@ func TestKubernetes(t *testing.T) {
 		}{
 			{"install", r.testInstall},
 			{"first hit", r.testFirstHit},
+			{"move a conversation", r.testMoveConversation},
 			{"doctor", r.testDoctor},
 			{"hostile pod", func(t *testing.T) { r.testHostilePod(t, "engines", 65532, 65532) }},
 			{"add tenants and a namespace", r.testReconfigure},
 			{"hostile root pod", func(t *testing.T) { r.testHostilePod(t, "legacy", 0, 21000) }},
 			{"rolling upgrade", r.testRollingUpgrade},
 			{"restart under a hung engine", r.testRestartUnderHungEngine},
+			{"replace a server", r.testReplaceServer},
+			{"autoscale", r.testAutoscale},
+			{"lost quorum", r.testLostQuorum},
+			{"retry a failed install", r.testRetryInstall},
+			{"upgrade from the previous release", r.testUpgradeFromRelease},
 			{"init again", r.testInitAgain},
 			{"wipe each server", r.testWipeServers},
-			{"replace a server", r.testReplaceServer},
-			{"retry a failed install", r.testRetryInstall},
+			{"add voters", r.testAddVoters},
 		} {
 			if !t.Run(step.name, step.run) {
 				return
@@ -70,12 +77,19 @@ func TestKubernetes(t *testing.T) {
 	})
 }
 
-// readGuide collects the guide's shell blocks, except the one that buildImages replaces.
+// shellBlocks returns a page's shell blocks, without the indentation of those in lists.
+func shellBlocks(t *testing.T, page string) (blocks []string) {
+	for _, match := range regexp.MustCompile("(?s)( *)```sh(\n.*?)```").FindAllStringSubmatch(readFile(t, page), -1) {
+		blocks = append(blocks, strings.ReplaceAll(match[2], "\n"+match[1], "\n"))
+	}
+	return blocks
+}
+
+// readGuide collects the guide's shell blocks, except the one that buildImages replaces, and that for cert-manager.
 func (r *release) readGuide(t *testing.T) {
 	r.unused = map[string]bool{}
-	text := readFile(t, "../docs/guides/kubernetes.md")
-	for _, match := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(text, -1) {
-		if block := match[1]; !strings.Contains(block, "docker build") {
+	for _, block := range shellBlocks(t, "../docs/guides/kubernetes.md") {
+		if !strings.Contains(block, "docker build") && !strings.Contains(block, "cert-manager.io") {
 			r.guide = append(r.guide, block)
 			r.unused[block] = true
 		}
@@ -112,19 +126,34 @@ func (r *release) testInstall(t *testing.T) {
 
 	r.follow(t, "kvtier cert ca")
 	r.follow(t, "cat > values.yaml")
-	r.follow(t, "helm upgrade --install")
+	t.Log(r.follow(t, "helm upgrade --install"))
 	r.checkMembers(t)
+	t.Log(r.follow(t, "kvtier-voter -- kvtier health"))
 }
 
-// checkMembers checks that the cluster is healthy, and has exactly one node on each server.
+// checkMembers checks that the cluster is healthy, has exactly one node on each GPU server, and that the
+// right nodes vote.
 func (r *release) checkMembers(t *testing.T) {
 	t.Helper()
-	kubectl(t, "exec", "daemonset/kvtier", "--", "kvtier", "health", "--wait")
-	await(t, fmt.Sprint("the members are ", r.serverNames()), func() bool {
-		table := kubectl(t, "exec", "daemonset/kvtier", "--", "kvtier", "nodes")
-		names := regexp.MustCompile(`(?m)^gpu-\d`).FindAllString(table, -1)
-		return slices.Equal(slices.Sorted(slices.Values(names)), r.serverNames())
+	wantMembers, wantVoters := r.serverNames(), r.serverNames()
+	if r.hasVoters {
+		wantMembers, wantVoters = append(wantMembers, voterNames...), voterNames
+	}
+
+	await(t, fmt.Sprint("the members are ", wantMembers, ", and the voters ", wantVoters), func() bool {
+		var members, voters []string
+		for _, row := range regexp.MustCompile(`(?m)^(gpu|kvtier-voter)-\d.*`).FindAllString(r.kvtier(t, "nodes"), -1) {
+			cells := regexp.MustCompile("  +").Split(row, -1)
+			members = append(members, cells[0])
+			if cells[4] == "yes" {
+				voters = append(voters, cells[0])
+			}
+		}
+		slices.Sort(members)
+		slices.Sort(voters)
+		return slices.Equal(members, wantMembers) && slices.Equal(voters, wantVoters)
 	})
+	r.kvtier(t, "health", "--wait")
 }
 
 func (r *release) serverNames() []string { return slices.Sorted(maps.Keys(r.servers)) }
@@ -146,6 +175,33 @@ func (r *release) testFirstHit(t *testing.T) {
 		out = r.follow(t, "/v1/completions")
 		return false
 	})
+}
+
+// The stand-in engine saves its reply only after the migration, so it must append it at the new owner.
+func (r *release) testMoveConversation(t *testing.T) {
+	r.follow(t, "--client engine")
+	r.follow(t, "vllmExample.tlsSecret")
+	out := r.follow(t, "kvtier migrate")
+	t.Log(out)
+
+	target := strings.Fields(kubectl(t, "-n", "engines", "get", "pods",
+		"-o", "jsonpath={.items[1].spec.nodeName} {.items[1].status.podIP}"))
+	const blocks = (1091 + 4000) / 16 // the guide's prompt and reply
+	for _, want := range []string{
+		fmt.Sprintf(`"url":"http://%s:8000".*"owner":{"node":"%s"`, target[1], target[0]),
+		fmt.Sprintf(`chat-42 .* %s .* %d `, target[0], blocks),
+	} {
+		if !regexp.MustCompile(want).MatchString(out) {
+			t.Errorf("no line matches %q", want)
+		}
+	}
+
+	out = r.shell(t, `! kubectl -n engines exec deployment/kvtier-vllm -- curl -fsS --http1.1 \
+		--cacert /etc/kvtier/tls/ca.crt https://kvtier-router.kvtier.svc:7447/route?model=any 2>&1`)
+	if !regexp.MustCompile(`certificate required|reset by peer|Broken pipe|401|403`).MatchString(out) {
+		t.Errorf("a router without a certificate was not refused: %s", out)
+	}
+	r.kvtier(t, "sessions", "close", "default/chat-42")
 }
 
 // In a pod, doctor checks the node's own settings, and does not count the node's memory against it.
@@ -290,7 +346,8 @@ func (r *release) testHostilePod(t *testing.T, namespace string, uid, gid int) {
 
 // testReconfigure applies testdata/values.yaml.
 func (r *release) testReconfigure(t *testing.T) {
-	kubectl(t, "create", "secret", "generic", "tokens", "--from-literal=chat="+tenantToken)
+	kubectl(t, "create", "secret", "generic", "tokens", "--from-literal=chat="+tenantToken,
+		"--from-literal=batch=a-token-of-the-batch-tenant")
 
 	// The policy also covers a namespace that is not listed, where a claim may have been left behind.
 	late := enginePod{namespace: "legacy", name: "late", server: "gpu-1", volume: writableClaim}
@@ -314,7 +371,7 @@ func (r *release) testReconfigure(t *testing.T) {
 		" -f deploy/testdata/values.yaml | kubectl replace --dry-run=server -f -")
 
 	r.shell(t, upgrade)
-	kubectl(t, "rollout", "status", "daemonset/kvtier", "--timeout=10m")
+	awaitRollout(t)
 }
 
 // template returns a command that renders one file of the chart without a cluster, as GitOps tools do.
@@ -332,7 +389,7 @@ func (r *release) testRollingUpgrade(t *testing.T) {
 	key, oldPod := readKey(), r.nodeField(t, "gpu-1", "metadata.uid")
 	r.shell(t, "helm get values kvtier -o yaml > values.yaml\n"+
 		`sed -i 's/^config:$/numaPlacement: true\n&\n  numa-node: [0]/' values.yaml`)
-	r.follow(t, "rollout status daemonset/kvtier --timeout")
+	r.follow(t, "rollout status statefulsets,daemonsets")
 	if r.nodeField(t, "gpu-1", "metadata.uid") == oldPod {
 		t.Fatal("the upgrade did not restart the pods")
 	}
@@ -420,26 +477,40 @@ func (r *release) eraseDisks(t *testing.T, server string) {
 	r.shell(t, "cd "+server+"; rm -rf var/lib/kvtier; find mnt -mindepth 2 -delete")
 }
 
-// The worst time to run the Job again is when only an empty node responds, and one node is enough.
-func (r *release) testInitAgain(t *testing.T) {
-	members := []int{r.nodePID(t, "gpu-1"), r.nodePID(t, "gpu-2")}
-	signalMembers := func(signal syscall.Signal) {
-		for _, pid := range members {
-			syscall.Kill(pid, signal) // the kubelet may have restarted a member that hung for long
+// suspendNodes stops the processes of the nodes on servers, until resume is called.
+func (r *release) suspendNodes(t *testing.T, servers ...string) (resume func()) {
+	var pids []int
+	for _, server := range servers {
+		pid := r.nodePID(t, server)
+		check(t, syscall.Kill(pid, syscall.SIGSTOP))
+		pids = append(pids, pid)
+	}
+	return func() {
+		for _, pid := range pids {
+			syscall.Kill(pid, syscall.SIGCONT) // the kubelet may have restarted a member that hung for long
 		}
 	}
-	signalMembers(syscall.SIGSTOP)
-	r.wipe(t, "gpu-3")
+}
+
+// The worst time to run the Job again is when only an empty node responds, and one node is enough.
+func (r *release) testInitAgain(t *testing.T) {
+	resume := r.suspendNodes(t, "gpu-7", "gpu-8")
+	r.wipe(t, "gpu-9")
 
 	// The Job asks any one node behind the Service. Make that the empty one.
 	var ip string
 	await(t, "the empty node has an address", func() bool {
-		ip = r.nodeField(t, "gpu-3", "status.podIP")
+		ip = r.nodeField(t, "gpu-9", "status.podIP")
 		return ip != ""
 	})
-	job := strings.TrimSpace(r.shell(t, r.template("init-job.yaml", "init.expect=1")+
-		` | sed -E 's/^(.*)--address=(.*):7440/\1--address=`+ip+`:7440\n\1--tls-name=\2/'`+
-		" | kubectl create -f - -o name"))
+	render := r.template("init-job.yaml", "init.expect=1") + " | sed 's/--address=.*/--address=" + ip + ":7440/'"
+	r.checkJobFindsCluster(t, render, resume)
+	r.checkMembers(t)
+}
+
+// checkJobFindsCluster runs the init Job that a command renders, and resumes the members once the Job has tried.
+func (r *release) checkJobFindsCluster(t *testing.T, render string, resume func()) {
+	job := strings.TrimSpace(r.shell(t, render+" | kubectl create -f - -o name"))
 
 	var log string
 	await(t, "the Job has tried", func() bool {
@@ -449,14 +520,13 @@ func (r *release) testInitAgain(t *testing.T) {
 	})
 	t.Logf("while the members hung: %s", log)
 
-	signalMembers(syscall.SIGCONT)
+	resume()
 	kubectl(t, "wait", job, "--for=condition=Complete", waitFlag)
 	if log := kubectl(t, "logs", job); !strings.Contains(log, "already exists") {
 		t.Fatalf("the Job did not find the cluster:\n%s", log)
 	}
 	kubectl(t, "delete", job)
 	kubectl(t, "wait", "pods", nodeSelector, "--for=condition=Ready", waitFlag)
-	r.checkMembers(t)
 }
 
 // Each node is wiped right after it has acknowledged a session append, and as soon as the previous one
@@ -471,7 +541,7 @@ func (r *release) testWipeServers(t *testing.T) {
 		r.awaitNodeReady(t, server)
 	}
 	for session := range r.sessions {
-		r.appendBlock(t, session, "gpu-3")
+		r.appendBlock(t, session, "gpu-9")
 	}
 	r.checkMembers(t)
 }
@@ -508,6 +578,7 @@ func (r *release) appendBlock(t *testing.T, name string, servers ...string) {
 
 // A new server takes the place of gpu-3, whose pages and sessions survive.
 func (r *release) testReplaceServer(t *testing.T) {
+	r.appendBlock(t, "replaced", "gpu-3")
 	startEngine(t, "old", "gpu-3").store(t, 'c')
 	r.startServers(t, 4)
 	r.awaitNodeReady(t, "gpu-4")
@@ -523,39 +594,44 @@ func (r *release) testReplaceServer(t *testing.T) {
 	}
 }
 
-// The guide's command repairs an installation that has failed twice. This installation also gives the
-// node a capability and a device.
-func (r *release) testRetryInstall(t *testing.T) {
-	r.shell(t, "kubectl -n engines delete pods --all --force; helm uninstall kvtier --wait --cascade foreground")
+// uninstall removes the release and all of its state.
+func (r *release) uninstall(t *testing.T) {
+	r.shell(t, `kubectl -n engines delete pods --all --force
+		helm uninstall kvtier --wait --cascade foreground
+		kubectl delete pvc --all`)
 	for _, server := range r.serverNames() {
 		r.eraseDisks(t, server)
 	}
-	r.follow(t, "cat > values.yaml")
-	r.shell(t, `printf 'capabilities: [IPC_LOCK]\nrunAsRoot: true\ndevices: {rdma/hca: 1}\n' >> values.yaml`)
+	clear(r.sessions)
+}
 
-	for _, mistake := range []string{"image.tag=missing", "init.expect=4"} {
+// The guide's commands repair an installation that has failed twice. This installation also gives the
+// node a capability and a device, and the voters another user.
+func (r *release) testRetryInstall(t *testing.T) {
+	r.uninstall(t)
+	r.follow(t, "cat > values.yaml")
+	r.shell(t, `printf 'capabilities: [IPC_LOCK]\nrunAsRoot: true\ndevices: {rdma/hca: 1}\n' >> values.yaml
+		printf 'podLabels: {team: cache}\npodSecurityContext: {runAsUser: 1000680000}\n' >> values.yaml`)
+
+	for _, mistake := range []string{"image.tag=missing", "tls.operatorSecret=missing"} {
 		r.shell(
 			t,
 			"! helm upgrade --install kvtier deploy/helm/kvtier -f values.yaml --wait --timeout 10s --set "+mistake,
 		)
 	}
-	await(t, "the Job waits for a fourth node", func() bool {
-		out, _ := exec.Command("kubectl", "logs", "--selector=app.kubernetes.io/component=init").Output()
-		return strings.Contains(string(out), "found 3 of 4")
-	})
 	if ready := kubectl(t, "get", "daemonset/kvtier", "-o", "jsonpath={.status.numberReady}"); ready != "0" {
 		t.Errorf("%s pods are ready before the cluster exists", ready)
 	}
 
-	r.follow(t, "helm upgrade --install")
+	r.follow(t, "component=voter")
 	r.checkMembers(t)
 
 	const ipcLockAndDACOverride = "CapEff:\t0000000000004002"
-	status := readFile(t, fmt.Sprintf("/proc/%d/status", r.nodePID(t, "gpu-1")))
+	status := readFile(t, fmt.Sprintf("/proc/%d/status", r.nodePID(t, "gpu-7")))
 	if !strings.Contains(status, ipcLockAndDACOverride) {
 		t.Errorf("want %q in the node's status:\n%s", ipcLockAndDACOverride, status)
 	}
-	if got := r.nodeField(t, "gpu-1", "spec.containers[0].resources.requests.rdma/hca"); got != "1" {
+	if got := r.nodeField(t, "gpu-7", "spec.containers[0].resources.requests.rdma/hca"); got != "1" {
 		t.Errorf("the node requests %q RDMA cards, want 1", got)
 	}
 }

@@ -10,9 +10,20 @@ test-s3: $(SEAWEED)/ready ## Test the object store on SeaweedFS, behind a proxy 
 test-deploy: build dist $(K8S)/ready ## Test the Helm chart's templates and the packages
 	$(WITH_RELEASE_TOOLS) $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
 
+K8S_RELEASED := bin/kubernetes-released
+
+$(K8S_RELEASED)/kvtier: internal/release/released-commit
+	@git cat-file -e $(RELEASED) || { echo "this clone lacks the release; run git fetch origin $(RELEASED)"; exit 1; }
+	rm -rf $(@D) && mkdir -p $(@D)/source
+	git archive $(RELEASED) | tar -x -C $(@D)/source
+	cp -r $(@D)/source/deploy/helm/kvtier $(@D)/chart
+	$(GO) -C $(@D)/source $(UPGRADE_BUILD) -o ../kvtier ./cmd/kvtier
+	rm -rf $(@D)/source
+
 # Needs root, micromamba and cgroup v1.
-test-kubernetes: build dist-packages $(K8S)/ready $(K8S_ROOTS)/ready ## Test the images and the Helm chart under three kubelets
-	PATH="$(CURDIR)/bin:$(CURDIR)/$(K8S)/bin:$$PATH:/usr/sbin" $(WITH_DAEMON) \
+test-kubernetes: $(SEAWEED)/ready $(K8S_RELEASED)/kvtier
+test-kubernetes: build dist-packages $(K8S)/ready $(K8S_ROOTS)/ready ## Test the images and the Helm chart under real kubelets
+	PATH="$(CURDIR)/bin:$(CURDIR)/$(K8S)/bin:$(CURDIR)/$(SEAWEED)/bin:$$PATH:/usr/sbin" $(WITH_DAEMON) \
 		$(GO_TEST) -tags kubernetes -count=1 -timeout 0 -v $(TESTFLAGS) ./deploy
 
 test-console: build ## Test the web console in Chromium, and save screenshots in bin/screenshots

@@ -84,7 +84,7 @@ $(SEAWEED)/ready:
 	micromamba create -y -q -p $(CURDIR)/$(SEAWEED) -c conda-forge seaweedfs=4.18
 	touch $@
 
-K8S_DEBS := buildah mmdebstrap iproute2 openssl debian-archive-keyring
+K8S_DEBS := buildah curl mmdebstrap iproute2 iptables openssl debian-archive-keyring
 
 $(K8S_ROOTS)/ready: deploy/testdata/fetch-roots.sh client/python/pyproject.toml
 	.ci/need-packages $(K8S_DEBS)

@@ -1,33 +1,45 @@
 #!/usr/bin/python3
 """Stands in for the vllm command: it caches prompts with kvtier's client, and generates nothing.
 
-vllm serve ...        answer /health and /v1/completions on port 8000
+vllm serve MODEL ...  answer /health and /v1/completions on port 8000
 vllm read PROMPT      print how many tokens are cached
 vllm complete PROMPT  do the same, and store the prompt
 vllm hang             fill the RAM tier, and stop with its memory mapped
 """
 
+import contextlib
 import hashlib
 import json
 import os
 import signal
 import sys
-from http.server import BaseHTTPRequestHandler, HTTPServer
+import time
+from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import numpy as np
 
 import kvtier
+from kvtier._integration.sessions import SessionParams, SessionTracker
+from kvtier._integration.settings import CommonSettings, Options
 from kvtier.hashing import hash_tokens
+from kvtier.types import EngineInstance
 
 BLOCK_TOKENS = 16
 PAGE_BYTES = 256 << 10
 TIMEOUT = 60.0
 
-client = kvtier.Client(call_timeout=TIMEOUT, stall_timeout=TIMEOUT, dial_timeout=TIMEOUT)
+# Like the adapters, take the URL and the TLS settings from the environment.
+model = sys.argv[2] if sys.argv[1] == "serve" else "stand-in"
+options = Options({"stall_timeout": TIMEOUT}, "the stand-in")
+settings = CommonSettings.parse(options)
+url = options.engine_url()
+options.reject_unknown()
+client = settings.connect("stand-in", instance=EngineInstance(os.uname().nodename, model, url) if url else None)
 client.wait_ready(TIMEOUT)
 namespace = client.register(
     kvtier.Layout(
-        model="stand-in",
+        model=model,
         kv_dtype="uint8",
         attention="mha",
         layers=1,
@@ -60,6 +72,36 @@ def complete(prompt: bytes) -> int:
     return cached
 
 
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 2 * TIMEOUT
+    while True:
+        with contextlib.suppress(kvtier.NotFoundError, kvtier.UnavailableError):
+            if condition():
+                return
+        if time.monotonic() > deadline:
+            raise TimeoutError
+        time.sleep(0.2)
+
+
+def reply_across_migration(session: str, prompt: bytes, reply_tokens: int) -> None:
+    """Append the prompt to a session with the adapters' tracker, and a reply once the session has moved away."""
+    text = prompt + b"r" * reply_tokens
+    hashes = hash_tokens(list(text), BLOCK_TOKENS)
+    prompt_hashes = hashes[: len(prompt) // BLOCK_TOKENS]
+    request = SessionTracker(client, lambda: namespace).begin(SessionParams(session), prompt_hashes)
+    assert request is not None
+    request.saved(0, prompt_hashes)
+    wait_until(lambda: kvtier.session_info(client, session).pinned)
+    complete(text)
+
+    def append_reply() -> bool:
+        request.saved(0, hashes)  # the tracker retries only when a block is saved
+        return kvtier.session_info(client, session).blocks == len(hashes)
+
+    wait_until(append_reply)
+    request.end()
+
+
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200)
@@ -68,6 +110,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         cached = complete(request["prompt"].encode())
+        if session := self.headers["X-Session-ID"]:
+            reply_across_migration(session, request["prompt"].encode(), request["max_tokens"])
         self.do_GET()
         self.wfile.write(json.dumps({"usage": {"prompt_tokens_details": {"cached_tokens": cached}}}).encode())
 
@@ -75,7 +119,7 @@ class Handler(BaseHTTPRequestHandler):
 match sys.argv[1]:
     case "serve":
         signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-        HTTPServer(("", 8000), Handler).serve_forever()
+        ThreadingHTTPServer(("", 8000), Handler).serve_forever()
     case "read":
         print(read(sys.argv[2].encode()))
     case "complete":

@@ -1,10 +1,10 @@
 #!/bin/bash
 # Usage: unshare --net server.sh NUMBER DIR CGROUP...
-# Runs the Kubernetes node gpu-NUMBER: a kubelet and containerd, in their own namespaces and root file
+# Runs the Kubernetes node that DIR is named after: a kubelet and containerd, in their own namespaces and root file
 # system. DIR holds the node's files. Its parent holds share/, which the test has filled, and the
 # link root.
 set -eu
-number=$1 dir=$2 name=gpu-$1
+number=$1 dir=$2 name=${2##*/}
 
 if [ $$ != 1 ]; then
 	# Plug into the test's bridge. Join the cgroups first, so that they become the node's root cgroups.
@@ -57,14 +57,15 @@ echo "127.0.0.1 localhost" >/etc/hosts
 
 # Pods and nodes share one bridged network. Without a fixed MAC address, a bridge takes a pod's.
 ip link set lo up
-ip link add cni0 address "02:00:00:00:00:0$number" type bridge
+ip link add cni0 address "02:00:00:00:00:$(printf %02x "$number")" type bridge
 ip link set eth0 master cni0 up
 ip address add "10.88.$number.1/16" dev cni0
 ip link set cni0 up
 mkdir -p /etc/cni/net.d
 cat >/etc/cni/net.d/pods.conflist <<END
 {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "cni0", "ipam": {
-  "type": "host-local", "subnet": "10.88.0.0/16", "rangeStart": "10.88.$number.2", "rangeEnd": "10.88.$number.250"}}]}
+  "type": "host-local", "routes": [{"dst": "10.96.0.0/24", "gw": "10.88.0.1"}],
+  "subnet": "10.88.0.0/16", "rangeStart": "10.88.$number.2", "rangeEnd": "10.88.$number.250"}}]}
 END
 
 cat >/etc/containerd/config.toml <<END

@@ -10,7 +10,28 @@ init:
   # restore a snapshot.
   enabled: true
   # The number of nodes to wait for. It must not exceed the number of servers that the pods run on.
+  # With voters, it is ignored.
   expect: 3
+
+# Three pods that hold the cluster's votes and no pages, so that GPU servers may come and go. Without them,
+# the GPU servers vote, and must stay. To add them to a running cluster, see docs/guides/kubernetes.md.
+voters:
+  enabled: false
+  # Let the GPU servers vote too, while you add or remove the voters.
+  gpuServersVote: false
+  # Each voter's volume. Neither value can change later.
+  storage: 32Gi
+  storageClassName: ""  # default: the cluster's default class
+  # Unless you set it, their memory is derived from ram and disks, for the directory and the bucket's index.
+  resources: {}
+  # Without either of these two, voters run on the servers that the top-level nodeSelector does not match.
+  nodeSelector: {}
+  affinity: {}
+  tolerations: []
+
+# Remove a GPU server's node from the cluster this long after a clean stop, such as 10m. Set it only if the
+# disks end with their server, because purges no longer wait for that node. Empty for never.
+removeAfterStop: ""
 
 # Size of the RAM tier.
 ram: 16Gi
@@ -99,11 +120,22 @@ tls:
   # Secrets with tls.crt, tls.key and ca.crt, for the nodes and for the init Job.
   nodeSecret: kvtier-node-tls
   operatorSecret: kvtier-operator-tls
-  # Set issuerRef to have cert-manager create and renew both Secrets.
+  # Have cert-manager create a CA for this release alone, and create and renew both Secrets.
+  createCA: false
+  # Or name an issuer of your own. Whoever can use it can act as any tenant, operator or node.
   issuerRef: {}
   # A Secret with the key gossip.key. If empty, the chart generates one on install. Tools that only
   # render the chart, such as Argo CD, would generate a new key each time, so they must set this.
   gossipKeySecret: ""
+
+# Admit only the release's own pods to the nodes' ports, and engineNamespaces to gRPC and the router API.
+networkPolicy:
+  enabled: false
+  # Further sources for gRPC and the router API, such as
+  # [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: gateway}}}].
+  clients: []
+  # Sources that may read the metrics, which cover all tenants and need no credentials.
+  monitoring: []
 
 # The most connections to each peer for fetching pages, up to 32; 0 is one per two cores. TLS on one
 # connection can keep a core busy.
@@ -160,9 +192,16 @@ tolerations:
   - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
 priorityClassName: ""
 podAnnotations: {}
+# These three apply to the nodes, the voters and the init Job. The contexts of the pod and of its kvtier
+# containers are merged over the chart's own, such as {seLinuxOptions: {type: spc_t}}. Before you change
+# runAsUser, give the files in statePath and on the disks to that user.
+podLabels: {}
+podSecurityContext: {}
+securityContext: {}
 
 # Servers that may vanish at any time, such as spot instances. A second DaemonSet runs their nodes with
 # never-vote. nodeSelector, affinity and tolerations apply to both; init.expect counts only the others.
+# With voters, this is not needed.
 neverVoting:
   # The label that marks those servers, such as karpenter.sh/capacity-type. Empty for none.
   label: ""
@@ -175,6 +214,9 @@ vllmExample:
   # A vLLM image with the kvtier Python package installed.
   image: ""
   model: HuggingFaceTB/SmolLM2-135M-Instruct
+  replicas: 1
+  # A Secret in its namespace with tls.crt, tls.key and ca.crt, with which it follows a migrated session.
+  tlsSecret: ""
   gpus: 1
   resources:
     requests: {cpu: "1", memory: 8Gi}

@@ -2,9 +2,22 @@
 {{- ternary .Release.Name (printf "%s-kvtier" .Release.Name) (contains "kvtier" .Release.Name) | trunc 50 | trimSuffix "-" -}}
 {{- end }}
 
-{{/* The DNS name of the headless Service, which lists every node that may vote. */}}
+{{/* A StatefulSet whose name exceeds 52 characters cannot create pods. */}}
+{{- define "kvtier.voterName" -}}
+{{ include "kvtier.name" . | trunc 46 | trimSuffix "-" }}-voter
+{{- end }}
+
+{{/* The DNS name of the headless Service, through which nodes find their cluster. */}}
 {{- define "kvtier.host" -}}
 {{ include "kvtier.name" . }}.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{/*
+Not empty if the GPU servers have no votes. "helm upgrade --reuse-values" from 0.3 leaves newer values unset, so
+the templates put their parents in parentheses.
+*/}}
+{{- define "kvtier.onlyVotersVote" -}}
+{{ if and (.Values.voters).enabled (not (.Values.voters).gpuServersVote) }}true{{ end }}
 {{- end }}
 
 {{- define "kvtier.image" -}}
@@ -21,10 +34,10 @@ app.kubernetes.io/name: kvtier
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* Here and in kvtier.affinity, .neverVotes is set only for the second DaemonSet. */}}
+{{/* In all templates, .neverVotes is set only for the second DaemonSet, and .isVoter for the StatefulSet. */}}
 {{- define "kvtier.nodeLabels" -}}
 {{ include "kvtier.labels" . }}
-app.kubernetes.io/component: {{ if .neverVotes }}never-voting-{{ end }}node
+app.kubernetes.io/component: {{ if .isVoter }}voter{{ else if .neverVotes }}never-voting-node{{ else }}node{{ end }}
 {{- end }}
 
 {{/* The affinity, with each alternative narrowed to one pool, so that no server gets two nodes. */}}
@@ -45,24 +58,42 @@ app.kubernetes.io/component: {{ if .neverVotes }}never-voting-{{ end }}node
 {{- toJson $affinity }}
 {{- end }}
 
+{{/* Where the voters and their init Job run. By default, that is any server that nodeSelector does not match. */}}
+{{- define "kvtier.voterPlacement" -}}
+{{- $voters := .Values.voters -}}
+nodeSelector: {{ toJson ($voters.nodeSelector | default dict) }}
+tolerations: {{ toJson ($voters.tolerations | default list) }}
+{{- if or $voters.affinity $voters.nodeSelector }}
+affinity: {{ toJson ($voters.affinity | default dict) }}
+{{- else if .Values.nodeSelector }}
+affinity:
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms:
+        {{- range $key, $value := .Values.nodeSelector }}
+        - matchExpressions: [{key: {{ quote $key }}, operator: NotIn, values: [{{ quote $value }}]}]
+        {{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "kvtier.podSecurity" -}}
-runAsNonRoot: true
-runAsUser: 65532
-runAsGroup: 65532
-fsGroup: 65532
-seccompProfile: {type: RuntimeDefault}
+{{- $context := dict "runAsNonRoot" true "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 }}
+{{- $_ := set $context "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- $_ := mergeOverwrite $context (.Values.podSecurityContext | default dict | deepCopy) }}
+{{- $groups := append ($context.supplementalGroups | default list) .Values.socket.group }}
+{{- set $context "supplementalGroups" $groups | toJson }}
 {{- end }}
 
 {{- define "kvtier.containerSecurity" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities: {drop: [ALL]}
+{{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true }}
+{{- $_ := set $context "capabilities" (dict "drop" (list "ALL")) }}
+{{- mergeOverwrite $context (.Values.securityContext | default dict | deepCopy) | toJson }}
 {{- end }}
 
 {{/* The node's security context, which values can widen. */}}
 {{- define "kvtier.nodeSecurity" -}}
-{{- $context := include "kvtier.containerSecurity" . | fromYaml }}
-{{- $add := .Values.capabilities }}
+{{- $context := include "kvtier.containerSecurity" . | fromJson }}
+{{- $add := concat (.Values.capabilities | default list) ($context.capabilities.add | default list) }}
 {{- if .Values.numaPlacement }}
 {{- $add = append $add "SYS_NICE" }}
 {{- end }}
@@ -93,7 +124,8 @@ capabilities: {drop: [ALL]}
 {{/*
 The node's resources, with defaults for those that are not set. Sizes are in MiB, and follow the node's own
 defaults. A claim takes up to 2 KiB while a snapshot is installed. The request covers the claims of 64 nodes
-like this one, and the limit all of max-claims.
+like this one, and the limit all of max-claims. A voter has no tiers, but the same directory, and the same index of
+the bucket's packs, which takes up to a quarter of index-memory.
 */}}
 {{- define "kvtier.resources" -}}
 {{- $settings := mergeOverwrite (include "kvtier.settings" . | fromYaml) .Values.config }}
@@ -108,14 +140,22 @@ like this one, and the limit all of max-claims.
 {{- $calls := get $size "request-memory" | default (max 128 (div $size.ram 32)) }}
 {{- $directory := div (get $settings "max-claims" | default 16777216) 512 }}
 {{- $base := add $size.ram $index 1024 (mul 256 $diskCount) }}
+{{- $cpus := div $size.ram 65536 | max 2 | min 16 }}
+{{- $given := .Values.resources }}
+{{- if .isVoter }}
+{{- $base = add 1024 (div $index 4) }}
+{{- $presence = 0 }}
+{{- $cpus = 1 }}
+{{- $given = .Values.voters.resources }}
+{{- end }}
 {{- $request := add $base (min $directory (div (add $size.ram $disks) 64)) }}
 {{- $limit := add $base $directory $presence $calls }}
 
 {{- /* If only a limit is set, Kubernetes requests as much. */}}
-{{- $given := .Values.resources | default dict | deepCopy }}
+{{- $given = $given | default dict | deepCopy }}
 {{- $derived := dict "requests" dict }}
 {{- if not (dig "limits" "cpu" "" $given) }}
-{{- $_ := set $derived.requests "cpu" (div $size.ram 65536 | max 2 | min 16 | toString) }}
+{{- $_ := set $derived.requests "cpu" (toString $cpus) }}
 {{- end }}
 {{- if not (dig "limits" "memory" "" $given) }}
 {{- $limit = max $limit (dig "requests" "memory" 0 $given | include "kvtier.mebibytes") }}
@@ -179,7 +219,8 @@ peer-links: {{ toJson . }}
 rdma: true
 {{- end }}
 http-listen: "off"
-https-listen: 127.0.0.1:7447
+{{- /* Routers connect to the pod's address, and "kubectl port-forward" to its loopback address. */}}
+https-listen: ":7447"
 log-format: json
 shutdown-timeout: {{ sub (include "kvtier.graceSeconds" .) 15 | min 600 }}s
 gossip-key: /etc/kvtier/gossip/gossip.key
@@ -199,7 +240,9 @@ tls:
 {{- define "kvtier.writableMounts" -}}
 - {name: state, mountPath: /var/lib/kvtier}
 - {name: sockets, mountPath: /run/kvtier}
+{{- if not .isVoter }}
 {{- range $i, $path := .Values.disks.paths }}
 - {name: disk-{{ $i }}, mountPath: /disks/{{ $i }}}
+{{- end }}
 {{- end }}
 {{- end }}

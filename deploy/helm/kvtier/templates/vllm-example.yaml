@@ -1,4 +1,7 @@
 {{- if .Values.vllmExample.enabled }}
+{{- if and (.Values.voters).enabled (eq (first .Values.engineNamespaces | toString) .Release.Namespace) }}
+{{- fail "with voters, the Service would list vllmExample as a node; put another namespace first in engineNamespaces" }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -6,6 +9,7 @@ metadata:
   namespace: {{ first .Values.engineNamespaces | required "vllmExample needs engineNamespaces" | quote }}
   labels: {{- include "kvtier.labels" . | nindent 4 }}
 spec:
+  replicas: {{ .Values.vllmExample.replicas | default 1 | int }}
   strategy: {type: Recreate}  # there may be no GPU for a second pod
   selector:
     matchLabels:
@@ -27,6 +31,12 @@ spec:
       nodeSelector: {{ toJson .Values.nodeSelector }}
       affinity: {{ toJson .Values.affinity }}
       tolerations: {{ toJson .Values.tolerations }}
+      topologySpreadConstraints:  # a session can move only between servers
+        - topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          maxSkew: 1
+          labelSelector:
+            matchLabels: {{- include "kvtier.labels" . | nindent 14 }}
       containers:
         - name: vllm
           image: {{ required "set vllmExample.image to a vLLM image with the kvtier package" .Values.vllmExample.image }}
@@ -43,6 +53,14 @@ spec:
               "kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
           env:
             - {name: KVTIER_SOCKET, value: /run/kvtier/kvtier.sock}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: KVTIER_ENGINE_URL, value: "http://{{ ternary "[$(POD_IP)]" "$(POD_IP)" .Values.ipv6 }}:8000"}
+            {{- if .Values.vllmExample.tlsSecret }}
+            - {name: KVTIER_TLS_NAME, value: {{ include "kvtier.host" . }}}
+            - {name: KVTIER_TLS_CA, value: /etc/kvtier/tls/ca.crt}
+            - {name: KVTIER_TLS_CERT, value: /etc/kvtier/tls/tls.crt}
+            - {name: KVTIER_TLS_KEY, value: /etc/kvtier/tls/tls.key}
+            {{- end }}
             # The image may have no account for this user.
             - {name: USER, value: vllm}
             - {name: HOME, value: /tmp}
@@ -58,7 +76,14 @@ spec:
           volumeMounts:
             - {name: kvtier, mountPath: /run/kvtier}
             - {name: shm, mountPath: /dev/shm}
+            {{- if .Values.vllmExample.tlsSecret }}
+            - {name: tls, mountPath: /etc/kvtier/tls, readOnly: true}
+            {{- end }}
       volumes:
+        {{- with .Values.vllmExample.tlsSecret }}
+        - name: tls
+          secret: {secretName: {{ . }}}
+        {{- end }}
         - name: kvtier
           persistentVolumeClaim: {claimName: {{ include "kvtier.claim" . }}, readOnly: true}
         - name: shm
