@@ -165,7 +165,7 @@ func (c *cluster) startOrdinaryServer(t *testing.T) {
 			metadata: {name: local, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}
 			provisioner: kubernetes.io/no-provisioner
 		END
-		for i in $(seq 16); do
+		for i in $(seq 24); do
 			mkdir -p cpu/mnt/volume-$i/lost+found
 			cat <<-END
 				---

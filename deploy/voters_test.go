@@ -131,31 +131,44 @@ func (r *release) testAutoscale(t *testing.T) {
 	}
 }
 
-// Two voters lose their volumes at once. After the runbook, sessions, peers and the bucket work again.
+// Two voters lose their volumes at once, and later all three.
 func (r *release) testLostQuorum(t *testing.T) {
+	writer, reader := startEngine(t, "writer", "gpu-8"), startEngine(t, "reader", "gpu-9")
 	r.appendBlock(t, "recovered", "gpu-7")
-	kubectl(t, "scale", voterSet, "--replicas=1")
-	for _, voter := range voterNames[1:] {
-		kubectl(t, "wait", "pod/"+voter, "--for=delete", waitFlag)
-		kubectl(t, "delete", "pvc/state-"+voter)
-	}
-	kubectl(t, "scale", voterSet, "--replicas=3")
-	kubectl(t, "wait", "pod/"+voterNames[2], "--for=create", waitFlag)
-	out, err := exec.Command("kubectl", "exec", voterNames[0], "--", "kvtier", "health").CombinedOutput()
-	if err == nil || !strings.Contains(string(out), "quorum") {
-		t.Fatalf("the quorum is not lost:\n%s", out)
-	}
 
-	script := strings.Join(shellBlocks(t, "../docs/runbooks/lost-quorum-kubernetes.md"), "")
-	t.Log(r.shell(t, script))
-
-	r.checkPool(t)
+	r.loseAndRecover(t, voterNames[1:], voterNames[0])
 	r.appendBlock(t, "recovered", "gpu-8")
-	checkPeerHit(t, startEngine(t, "writer", "gpu-8"), startEngine(t, "reader", "gpu-9"), 'g')
+	checkPeerHit(t, writer, reader, 'g')
+
+	r.loseAndRecover(t, voterNames, "gpu-8")
+	r.appendBlock(t, "recovered", "gpu-9")
+	checkPeerHit(t, writer, reader, 'h')
 	await(t, "the new cluster uploads", func() bool {
 		const uploaded = "kvtier_object_store_uploaded_bytes_total"
 		return r.metric(t, "gpu-8", uploaded)+r.metric(t, "gpu-9", uploaded) > 0
 	})
+}
+
+// loseAndRecover gives the last voters empty volumes, and follows the runbook with the survivor.
+func (r *release) loseAndRecover(t *testing.T, lost []string, survivor string) {
+	kubectl(t, "scale", voterSet, fmt.Sprint("--replicas=", len(voterNames)-len(lost)))
+	for _, voter := range lost {
+		kubectl(t, "wait", "pod/"+voter, "--for=delete", waitFlag)
+		kubectl(t, "delete", "pvc/state-"+voter)
+	}
+	kubectl(t, "scale", voterSet, "--replicas=3")
+	for _, voter := range lost {
+		kubectl(t, "wait", "pod/"+voter, "--for=create", waitFlag)
+	}
+	out, err := exec.Command("kubectl", "exec", "daemonset/kvtier", "--", "kvtier", "health").CombinedOutput()
+	if err == nil || !strings.Contains(string(out), "quorum") {
+		t.Fatalf("the quorum is not lost:\n%s", out)
+	}
+
+	fillIn := strings.NewReplacer("kvtier-voter-0", survivor, "kvtier-voter-1 kvtier-voter-2", strings.Join(lost, " "))
+	script := strings.Join(shellBlocks(t, "../docs/runbooks/lost-quorum-kubernetes.md"), "")
+	t.Log(r.shell(t, fillIn.Replace(script)))
+	r.checkPool(t)
 }
 
 // An installation of the previous release keeps its cluster and its sessions, and its GPU servers keep their votes.
