@@ -346,8 +346,7 @@ func (r *release) testHostilePod(t *testing.T, namespace string, uid, gid int) {
 
 // testReconfigure applies testdata/values.yaml.
 func (r *release) testReconfigure(t *testing.T) {
-	kubectl(t, "create", "secret", "generic", "tokens", "--from-literal=chat="+tenantToken,
-		"--from-literal=batch=a-token-of-the-batch-tenant")
+	kubectl(t, "create", "secret", "generic", "tokens", "--from-literal=chat="+tenantToken)
 
 	// The policy also covers a namespace that is not listed, where a claim may have been left behind.
 	late := enginePod{namespace: "legacy", name: "late", server: "gpu-1", volume: writableClaim}

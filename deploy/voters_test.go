@@ -66,7 +66,7 @@ func (r *release) scaleUp(t *testing.T, numbers ...int) {
 // scaleDown removes servers at the same time, as an autoscaler does. It runs no kvtier command.
 func (r *release) scaleDown(t *testing.T, servers ...string) {
 	for _, server := range servers {
-		kubectl(t, "taint", "node/"+server, "scaled-away:NoExecute")
+		kubectl(t, "taint", "nodes", server, "scaled-away:NoExecute")
 	}
 	for _, server := range servers {
 		await(t, "the pod on "+server+" is gone", func() bool { return r.nodeField(t, server, "metadata.name") == "" })
@@ -79,7 +79,13 @@ func (r *release) scaleDown(t *testing.T, servers ...string) {
 func (r *release) checkPool(t *testing.T) {
 	t.Helper()
 	r.checkMembers(t)
-	r.kvtier(t, "purge", "--tenant=batch", "--yes")
+
+	// A purge fails if nothing matches. The sessions have a model of their own, so the engines' pages stay.
+	if len(r.servers) > 0 {
+		r.appendBlock(t, "purged", r.serverNames()...)
+	}
+	r.kvtier(t, "purge", "--model=tiertest", "--yes")
+	clear(r.sessions)
 }
 
 // checkPeerHit checks that one engine hits a new prompt of another. The bucket gets a block only after its
@@ -114,6 +120,7 @@ func (r *release) testAutoscale(t *testing.T) {
 	r.checkPool(t)
 	checkPeerHit(t, startEngine(t, "fifth", "gpu-5"), startEngine(t, "sixth", "gpu-6"), 'e')
 
+	r.appendBlock(t, "orphaned", "gpu-5")
 	r.scaleDown(t, r.serverNames()...)
 	r.checkPool(t)
 
@@ -147,6 +154,7 @@ func (r *release) testLostQuorum(t *testing.T) {
 		const uploaded = "kvtier_object_store_uploaded_bytes_total"
 		return r.metric(t, "gpu-8", uploaded)+r.metric(t, "gpu-9", uploaded) > 0
 	})
+	r.checkPool(t)
 }
 
 // loseAndRecover gives the last voters empty volumes, and follows the runbook with the survivor.
@@ -168,7 +176,7 @@ func (r *release) loseAndRecover(t *testing.T, lost []string, survivor string) {
 	fillIn := strings.NewReplacer("kvtier-voter-0", survivor, "kvtier-voter-1 kvtier-voter-2", strings.Join(lost, " "))
 	script := strings.Join(shellBlocks(t, "../docs/runbooks/lost-quorum-kubernetes.md"), "")
 	t.Log(r.shell(t, fillIn.Replace(script)))
-	r.checkPool(t)
+	r.checkMembers(t)
 }
 
 // An installation of the previous release keeps its cluster and its sessions, and its GPU servers keep their votes.

@@ -12,10 +12,6 @@ tenants:
   - name: chat
     tokens:
       - secret-file: /etc/kvtier/tokens/chat
-  - name: batch
-    ram: 128Mi
-    tokens:
-      - secret-file: /etc/kvtier/tokens/batch
 config:
   # A busy test machine must not look like a failed node.
   election-timeout: 2s
