@@ -144,7 +144,7 @@ func (w *world) checkSessionLength(s *session, blocks int) {
 // mustRefuseGrants reports whether the node is drained and can know it.
 func (p *process) mustRefuseGrants() bool { return p.isDrained && p.inside.Cluster.Node() != nil }
 
-// checkDrainEnded: a drain ends. It fails only for a fault, another drain, its deadline, or grants that fit nowhere.
+// checkDrainEnded: a drain ends. It fails only for a fault, or for grants that no peer accepts.
 func (w *world) checkDrainEnded(m *machine, began time.Time, status *kvtierv1.PlanStatus) {
 	if time.Since(began) >= maxDrainTime {
 		w.fail("drain-hangs", "%s: %s", m, status.GetLive().GetActivity())
@@ -154,7 +154,7 @@ func (w *world) checkDrainEnded(m *machine, began time.Time, status *kvtierv1.Pl
 		return
 	}
 
-	causes := slices.Concat(w.history.around(began).injected(), w.history.with(damagesDisk))
+	causes := slices.Concat(w.history.around(began).injected(), w.history.with(damagesDisk).on(m))
 	hasLeftGrants := slices.ContainsFunc(record.GetLeft(),
 		func(left *kvtierv1.LeftBlocks) bool { return left.GetCause() == kvtierv1.LeftCause_LEFT_CAUSE_GRANT })
 	switch {
@@ -189,7 +189,10 @@ func (w *world) checkOwnsNoSession(drained *process) {
 	}
 	for _, s := range w.sessions {
 		// Some replicas may lag, but not the one that has reported the drain's end.
-		hasMoved := slices.ContainsFunc(w.serving(), func(p *process) bool { return !drained.isOwner(p.sessionRecord(s)) })
+		hasMoved := slices.ContainsFunc(w.serving(), func(p *process) bool {
+			node := p.inside.Cluster.Node()
+			return node != nil && node.CaughtUp() && !drained.isOwner(p.sessionRecord(s))
+		})
 		if !hasMoved {
 			w.fail("drained-node", "%s still owns %s", drained, s.name)
 		}
@@ -200,11 +203,14 @@ func (w *world) checkOwnsNoSession(drained *process) {
 // may keep the node from announcing its stop or from handing over its vote; the result is then an error.
 func (w *world) checkRemoved(m *machine, stopped time.Time) error {
 	isRemoval := func(record *kvtierv1.AuditRecord) bool {
-		return record.GetAction() == "node removed" && strings.Contains(record.GetSubject(), m.name)
+		return record.GetAction() == "node removed" && slices.Contains(strings.Fields(record.GetSubject()), m.name)
 	}
-	for deadline := time.Now().Add(removalDelay + 15*time.Second); time.Now().Before(deadline); time.Sleep(time.Second) {
+	for deadline := time.Now().Add(m.removalDelay + 15*time.Second); time.Now().Before(deadline); time.Sleep(time.Second) {
 		records, err := w.anyProcess().admin.Audit(w.ctx, stopped, 0)
 		if err == nil && slices.ContainsFunc(records, isRemoval) {
+			if time.Since(stopped) < m.removalDelay && len(w.history.with(skewsClock)) == 0 {
+				w.fail("removal", "%s was removed after only %v", m, time.Since(stopped))
+			}
 			return nil
 		}
 	}
@@ -416,7 +422,7 @@ func (w *world) checkRoles() {
 
 // checkVoterCount: draining and restarting one node at a time never leaves a single voter.
 func (w *world) checkVoterCount() {
-	isDisturbed := len(w.history.outages()) > 0
+	isDisturbed := len(w.history.around(time.Now()).outages()) > 0
 	drained := map[*machine]bool{}
 	for _, in := range w.history.around(time.Now()).with(drainsNode) {
 		drained[in.victim] = true

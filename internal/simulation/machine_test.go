@@ -35,18 +35,18 @@ const (
 	rootDir = "/proc/self/cwd"
 
 	operatorToken = "operator-token-0123456789"
-	removalDelay  = 3 * time.Second
 	maxStall      = 400 * time.Millisecond
 )
 
 // machine is a server with its disks. It outlives its processes.
 type machine struct {
-	w         *world
-	index     int
-	name      string
-	ram, disk units.Size
-	dirs      int      // counts its data directories; a kill or a wipe makes a new one
-	process   *process // the latest one that has started, or nil
+	w            *world
+	index        int
+	name         string
+	ram, disk    units.Size
+	removalDelay time.Duration // if the cluster is ephemeral
+	dirs         int           // counts its data directories; a kill or a wipe makes a new one
+	process      *process      // the latest one that has started, or nil
 
 	isDirectoryOnly bool // it has no engines, and ignores ram and disk
 	isRetired       bool // it is gone for good
@@ -93,6 +93,7 @@ type process struct {
 func (w *world) addMachine() *machine {
 	m := &machine{w: w, index: len(w.fleet), ram: pick[units.Size](4, 4, 8) << 20}
 	m.name = fmt.Sprint("n", m.index+1)
+	m.removalDelay = pick(3*time.Second, 12*time.Second) // before or after it is marked down
 	if rand.N(100) < w.diskPercent {
 		m.disk = 16 << 20
 	}
@@ -140,7 +141,7 @@ func (m *machine) config() config.Config {
 	cfg.Tenants[0].Tokens = append(cfg.Tenants[0].Tokens, config.Token{Secret: operatorToken, Role: "operator"})
 	cfg.DirectoryOnly, cfg.NeverVote = m.isDirectoryOnly, m.w.hasVoters && !m.isDirectoryOnly
 	if m.w.isEphemeral && !m.isDirectoryOnly {
-		cfg.RemoveAfterStop = removalDelay
+		cfg.RemoveAfterStop = m.removalDelay
 	}
 	if m.w.hasBucket {
 		cfg.ObjectStore, cfg.ObjectStoreBytes = "s3://simulation/cache", 16<<20

@@ -235,7 +235,7 @@ func appendTurn(w *world) error {
 func (w *world) route(s *session) *process {
 	via := w.anyCache()
 	if record := via.sessionRecord(s); record != nil && !oneIn(8) {
-		for _, p := range w.serving() {
+		for _, p := range w.caching() {
 			if p.isOwner(record) {
 				return p
 			}

@@ -28,6 +28,10 @@ var scenarios = map[string]func(*world){
 	"drain-beside-shutdown":  drainBesideShutdown,
 	"last-node-gets-a-peer":  addPeerDuringLastDrain,
 	"drain-of-a-target":      drainTargetOfDrain,
+	"drained-and-cut-off":    drainCutOffNode,
+	"stopped-voter":          keepStoppedVoter,
+	"last-node-has-backups":  drainLastNodeWithBackups,
+	"owner-becomes-voter":    makeOwnerDirectoryOnly,
 	"scale-in":               scaleIn,
 	"scale-away":             scaleAwayAndReturn,
 	"scale-to-zero":          scaleToZero,
@@ -270,13 +274,92 @@ func scaleAwayAndReturn(w *world) {
 	w.promise()
 	w.expect(scaleAway(w))
 
-	m := pick(w.members()...)
+	w.vanish(pick(w.members()...))
+	w.purge(mainTenant)
+}
+
+// vanish stops a server for good, without a drain.
+func (w *world) vanish(m *machine) {
 	w.inject(terminateFault, m)
 	stop := w.history[len(w.history)-1]
 	w.excuseGrants(stop, func(*grant) bool { return true })
 	m.isRetired, stop.ended = true, time.Now()
 	w.cutOff(m)
-	w.purge(mainTenant)
+}
+
+// keepStoppedVoter stops a voter with remove-after-stop. It is removed only once a new node has its vote.
+func keepStoppedVoter(w *world) {
+	w.form(shape{machines: 3, isEphemeral: true})
+	m := pick(w.members()...)
+	w.vanish(m)
+	time.Sleep(30 * time.Second)
+	if !w.isListed(m) {
+		w.fail("removal", "%s was removed with its vote", m)
+	}
+	w.join(w.addMachine())
+}
+
+// drainCutOffNode repeats the drain of a node that has stopped cleanly, but now serves behind a partition.
+func drainCutOffNode(w *world) {
+	w.form(shape{machines: 3})
+	w.expect(w.maintain(w.fleet[2], func(m *machine) error {
+		repeatDrain := func() error {
+			_, err := w.fleet[0].process.admin.Drain(w.ctx, m.name, admin.PlanOptions{}, false /* dryRun */, ignoreProgress)
+			return err
+		}
+		w.expect(w.drainAndStop(m, (*process).terminate))
+		w.expect(repeatDrain())
+
+		repair := w.inject(isolateFault, m)
+		defer repair()
+		m.start()
+		if err := repeatDrain(); err == nil {
+			w.fail("unsafe-stop", "%s is serving, but is reported as stopped", m)
+		}
+		return nil
+	}))
+}
+
+// drainLastNodeWithBackups drains the last node just after the node whose sessions it mirrors has been scaled away.
+// When the pool returns, it takes those sessions over, so that the voters can be drained again.
+func drainLastNodeWithBackups(w *world) {
+	w.form(shape{machines: 2, hasVoters: true, hasBucket: true, isEphemeral: true})
+	for range maxSessions {
+		s := newSession(w.namespaces[0])
+		s.isMirrored = true
+		w.sessions = append(w.sessions, s)
+		w.expect(w.appendTo(s))
+	}
+	time.Sleep(5 * time.Second)
+	w.vanish(w.fleet[0])
+
+	w.expect(w.maintain(w.fleet[1], func(last *machine) error {
+		w.expect(w.drain(last))
+		time.Sleep(time.Second) // for all replicas to show the drain
+		warnings := must(w.anyProcess().admin.Health(w.ctx)).GetWarnings()
+		if !strings.Contains(strings.Join(warnings, "\n"), "only one copy") {
+			w.fail("health", "no warning of single copies: %q", warnings)
+		}
+		last.process.wipe()
+		w.history = w.history.with(drainsNode) // no loss has an excuse
+
+		w.join(w.addMachine())
+		w.expect(w.maintain(w.fleet[2], w.drain))
+		last.start()
+		return nil
+	}))
+}
+
+// makeOwnerDirectoryOnly gives a session's owner that setting without a drain. Another node must take over.
+func makeOwnerDirectoryOnly(w *world) {
+	w.form(shape{machines: 3, diskPercent: 100})
+	s := w.longSession()
+	m := s.owner
+	w.sessions = nil // checkRoles must not see it meanwhile
+	m.process.terminate()
+	m.isDirectoryOnly = true
+	m.start()
+	w.await("session-stuck", func() error { return w.appendTo(s) })
 }
 
 // scaleToZero scales a pool beside three voters to 1, 3, 0 and 3 servers. Its sessions, its grants and the bucket

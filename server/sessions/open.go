@@ -44,6 +44,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 	// Each case either returns or changes the record, which is then examined again.
 	for first := true; ; first = false {
 		rec := s.records.get(fullName)
+		owner, _ := s.nodeRecord(ownerOf(rec))
 		switch {
 		case first && ownerOf(rec) == s.cfg.Self && s.records.isOutdated(ctx, rec):
 			// Another node has just closed the session or taken it over.
@@ -62,7 +63,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 				req.GetSession(), namespaceOf(rec).Short(), paging.ErrInvalid)
 		case ownerOf(rec) == s.cfg.Self:
 			return s.reopen(ctx, rec, engineHashes, req)
-		case !s.isServing(ownerOf(rec)):
+		case !owner.InService() || owner.DirectoryOnly():
 			// The owner is down, so no migration is possible and this node takes the session over.
 			err := s.hashes.takeOver(ctx, rec, engineHashes, req.GetRequester(), false /* waitForRestart */)
 			if errors.Is(err, paging.ErrMoved) || errors.Is(err, paging.ErrNotFound) {

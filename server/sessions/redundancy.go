@@ -64,12 +64,27 @@ func (snap nodeSnapshot) mayOwn(id ids.NodeID) bool {
 	return snap.isUp(id) && !node.DirectoryOnly()
 }
 
-// successorOf returns the node that should take over a session whose owner was removed, if any.
+// isOrphaned reports whether only a running backup has a session's hashes, and its owner is not expected back. That
+// includes the sessions that stayed on the last node of a pool when it was drained.
+func (snap nodeSnapshot) isOrphaned(rec *dirstate.Session) bool {
+	owner, backup := snap.nodes[ownerOf(rec)], snap.nodes[backupOf(rec)]
+	isOwnerGone := snap.isRemoved(ownerOf(rec)) || (owner.Drained() && backup.DirectoryOnly())
+	return isOwnerGone && !snap.isRemovedOrDown(backupOf(rec))
+}
+
+// successorOf returns the node that should take over an orphaned session, if any.
 // Without a live backup the hashes are probably lost, so the session is left for an engine to
 // reopen with its chain.
 func (snap nodeSnapshot) successorOf(rec *dirstate.Session) (ids.NodeID, bool) {
-	if !snap.isRemoved(ownerOf(rec)) || snap.isRemovedOrDown(backupOf(rec)) || len(snap.owners) == 0 {
+	if !snap.isOrphaned(rec) {
 		return ids.NodeID{}, false
+	}
+
+	// The last node with pages takes over even while it drains, to pass the hashes on to a directory-only node.
+	backup := snap.nodes[backupOf(rec)]
+	if len(snap.owners) == 0 {
+		canPassOn := backup.InService() && !backup.DirectoryOnly() && len(snap.up) > 0
+		return backup.ID, canPassOn
 	}
 
 	if rec.GetMirror() && snap.mayOwn(backupOf(rec)) {
@@ -82,7 +97,7 @@ func (snap nodeSnapshot) successorOf(rec *dirstate.Session) (ids.NodeID, bool) {
 			return id, true
 		}
 	}
-	if backup := snap.nodes[backupOf(rec)]; !backup.DirectoryOnly() {
+	if !backup.DirectoryOnly() {
 		return snap.owners[0], true // nodes of 0.3 choose this one, and all nodes must agree
 	}
 
@@ -134,6 +149,21 @@ func (s *Service) SingleCopySessions() (sessionNames []string) {
 		}
 	})
 	return sessionNames
+}
+
+// OwnerlessSessions counts the sessions whose hashes have one copy until a node that stores pages is in service. Call it
+// only after Start.
+func (s *Service) OwnerlessSessions() (count int) {
+	nodes := s.nodeSnapshot()
+	if len(nodes.owners) > 0 {
+		return 0
+	}
+	s.eachSession(func(rec *dirstate.Session) {
+		if nodes.isOrphaned(rec) {
+			count++
+		}
+	})
+	return count
 }
 
 // FilterSingleCopySessions filters an earlier result of SingleCopySessions in place, keeping the

@@ -150,6 +150,10 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		out.Problems = append(out.Problems,
 			fmt.Sprintf("the block hashes of %s have only one copy", units.Count(n, "session")))
 	}
+	if n := s.Sessions.OwnerlessSessions(); n > 0 {
+		out.Warnings = append(out.Warnings, fmt.Sprintf("the block hashes of %s have only one copy until a node that "+
+			"stores pages is in service; wipe no node meanwhile", units.Count(n, "session")))
+	}
 	out.Healthy = len(out.Problems) == 0
 	return out, nil
 }

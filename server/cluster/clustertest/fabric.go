@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/kvtier/kvtier/server/cluster/peer"
@@ -177,7 +178,7 @@ func (p port) Dial(ctx context.Context, address string) (net.Conn, error) {
 		changed := f.changed
 		if l == nil {
 			f.mu.Unlock()
-			return nil, errors.New("connection refused")
+			return nil, syscall.ECONNREFUSED
 		}
 		if link := [2]int{p.self, l.p.self}; !f.cut[link] && !f.cut[[2]int{l.p.self, p.self}] && !f.blocked[link] {
 			client, server := f.connectLocked(p.self, l.p.self, address)

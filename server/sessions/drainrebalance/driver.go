@@ -350,8 +350,9 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 // whole directory, so it is rate-limited and skipped while a node without sessions evacuates,
 // because it gets no new ones.
 func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
-	// The last node's sessions must move after all if a peer appears, and its evacuation then waits for that.
-	hasSessions := d.blockingCount.owned+d.blockingCount.staying > 0
+	// The last node's sessions must move after all if a peer appears, and its evacuation then waits for that. It
+	// may also become the owner of the sessions that it backs up.
+	hasSessions := d.blockingCount.owned+d.blockingCount.staying+d.blockingCount.backups > 0
 	copying := d.evacuationStatus != nil && !d.evacuationStatus.GetEnded() && !hasSessions
 	if now := time.Now(); d.countedAt.IsZero() || (!copying && now.Sub(d.countedAt) >= countInterval) {
 		before := d.blockingCount.backups + d.blockingCount.awaitingTakeover
@@ -369,6 +370,7 @@ func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 func (r *Runner) countSessions(node ids.NodeID) (n sessionCount) {
 	states := map[ids.NodeID]kvtierv1.NodeState{}
 	upNodes, targets := 0, 0
+	keepsHashes := map[ids.NodeID]bool{} // the directory-only nodes in service
 	n.isLastNode = true
 	r.directory().Read(func(s *dirstate.State) {
 		for _, rec := range s.Nodes() {
@@ -379,7 +381,11 @@ func (r *Runner) countSessions(node ids.NodeID) (n sessionCount) {
 			if rec.State == nodeUp {
 				upNodes++
 			}
-			if rec.State == nodeUp && !rec.DirectoryOnly() {
+			switch {
+			case rec.State != nodeUp || rec.Stopping():
+			case rec.DirectoryOnly():
+				keepsHashes[rec.ID] = true
+			default:
 				targets++
 			}
 		}
@@ -397,8 +403,8 @@ func (r *Runner) countSessions(node ids.NodeID) (n sessionCount) {
 			n.staying++
 
 			// A later node can reopen the session only if a directory-only node has its hashes.
-			lacksBackup := rec.GetChain().GetBlocks() > 0 && states[toNodeID(rec.GetBackup())] != nodeUp
-			if lacksBackup && upNodes > 0 {
+			lacksBackup := rec.GetChain().GetBlocks() > 0 && !keepsHashes[toNodeID(rec.GetBackup())]
+			if lacksBackup && len(keepsHashes) > 0 {
 				n.backups++
 			}
 		case owner == node || (len(rec.GetTarget()) > 0 && toNodeID(rec.GetTarget()) == node):

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"syscall"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -37,12 +38,15 @@ func (r *Runner) checkRepeatable(ctx context.Context, node ids.NodeID) error {
 		return nil
 	}
 
-	// A node that has restarted, or its replacement, opens the peer port before the directory learns of it.
+	// A node that has restarted, or its replacement, opens the peer port before the directory learns of it. Silence
+	// proves nothing, unless the node has promised to serve nothing until it has joined again.
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	_, err := r.cluster.Mux().Discover(ctx, rec.PeerAddress, "")
 	isListening := err == nil || errors.Is(err, peer.ErrSelf)
-	if rec.Stopping() && !isListening {
+	isPortClosed := errors.Is(err, syscall.ECONNREFUSED)
+	isFenced := rec.RemoveAtMillis != 0 && !isListening
+	if rec.Stopping() && (isPortClosed || isFenced) {
 		return ErrStopped
 	}
 	return fmt.Errorf("node %[1]s was drained, but does not respond, so it cannot be checked again; retry once it is "+

@@ -501,9 +501,23 @@ func (s *State) commitMigration(
 	return OK
 }
 
+// mayTakeOverWhileDraining reports whether the session was migrating to n, or n has the last copy of its hashes. Only an
+// owner can pass those on, and the drain waits for that.
+func (s *State) mayTakeOverWhileDraining(n *Node, rec *Session) bool {
+	ownerID, _ := DecodeNodeID(rec.GetOwner())
+	owner := s.nodes[ownerID]
+	hasLastCopy := bytes.Equal(rec.GetBackup(), n.ID[:]) && (owner == nil || owner.Removed)
+	isTarget := bytes.Equal(rec.GetTarget(), n.ID[:])
+	return !n.Drained() && (isTarget || (hasLastCopy && s.version >= release.DirectoryOnlyNodes))
+}
+
 // isOwnerAlive reports whether a session's owner may still be active: it is not marked down, or it
 // has used the session very recently despite that.
 func (s *State) isOwnerAlive(rec *Session, owner *Node) bool {
+	// A node that was given directory-only without a drain keeps running, but serves no engine.
+	if owner != nil && owner.DirectoryOnly() {
+		return false
+	}
 	if owner == nil || owner.State == kvtierv1.NodeState_NODE_STATE_LEFT {
 		return false
 	}
@@ -538,8 +552,8 @@ func (s *State) takeOver(c *kvtierv1.SessionCommand, node ids.NodeID, rec *Sessi
 	if owner, _ := DecodeNodeID(rec.GetOwner()); owner == node || s.isOwnerAlive(rec, s.nodes[owner]) {
 		return OwnerAlive
 	}
-	if n := s.nodes[node]; !acceptsSessions(n) && (n.Drained() || !bytes.Equal(rec.GetTarget(), node[:])) {
-		return Full // a draining node may take over only what was migrating to it
+	if n := s.nodes[node]; !acceptsSessions(n) && !s.mayTakeOverWhileDraining(n, rec) {
+		return Full
 	}
 
 	next := NextOwner(rec, node)
