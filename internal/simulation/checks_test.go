@@ -144,7 +144,7 @@ func (w *world) checkSessionLength(s *session, blocks int) {
 // mustRefuseGrants reports whether the node is drained and can know it.
 func (p *process) mustRefuseGrants() bool { return p.isDrained && p.inside.Cluster.Node() != nil }
 
-// checkDrainEnded: a drain ends. It fails only for a fault, or for grants that no peer accepts.
+// checkDrainEnded: a drain ends. It fails only for a fault, or if no peer is in service or takes its grants.
 func (w *world) checkDrainEnded(m *machine, began time.Time, status *kvtierv1.PlanStatus) {
 	if time.Since(began) >= maxDrainTime {
 		w.fail("drain-hangs", "%s: %s", m, status.GetLive().GetActivity())
@@ -157,12 +157,28 @@ func (w *world) checkDrainEnded(m *machine, began time.Time, status *kvtierv1.Pl
 	causes := slices.Concat(w.history.around(began).injected(), w.history.with(damagesDisk).on(m))
 	hasLeftGrants := slices.ContainsFunc(record.GetLeft(),
 		func(left *kvtierv1.LeftBlocks) bool { return left.GetCause() == kvtierv1.LeftCause_LEFT_CAUSE_GRANT })
+	canTakeAll := func(peer *process) bool {
+		wasInService := len(w.history.since(began).on(peer.machine)) == 0
+		return wasInService && peer.hasRoomForGrantsOf(m.process)
+	}
 	switch {
 	case len(causes) > 0:
 		w.excuse("failed drain", causes)
-	case !hasLeftGrants:
+	case hasLeftGrants || !slices.ContainsFunc(w.caching(), canTakeAll):
+		w.count("drain that no peer had room for", nil)
+	default:
 		w.fail("drain-fails", "%s: %s", m, record.GetReason())
 	}
+}
+
+func (p *process) hasRoomForGrantsOf(source *process) bool {
+	needed := map[string]int64{}
+	for _, used := range source.inside.Hierarchy.Tenants() {
+		needed[used.Tenant] = used.Grants.Bytes
+	}
+	return !slices.ContainsFunc(p.inside.Hierarchy.Tenants(), func(used tier.TenantUsage) bool {
+		return used.Grants.Bytes+needed[used.Tenant] > used.Grants.LimitBytes
+	})
 }
 
 // checkQuorumAfterStop: the cluster commits without a node whose drain has just succeeded. The drain had to allow for
