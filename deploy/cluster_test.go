@@ -26,6 +26,7 @@ const (
 	registry     = "registry.test"
 	busyboxImage = "docker.io/library/busybox:1.37"
 	engineImage  = registry + "/engine:dev"
+	pythonImage  = registry + "/kvtier-python:dev"
 	gpuLabel     = "nvidia.com/gpu.present"
 )
 
@@ -69,13 +70,14 @@ func startCluster(t *testing.T) *cluster {
 	c.start(t, "apiserver", "kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", "--cert-dir=.",
 		"--token-auth-file=tokens.csv", "--advertise-address=10.88.0.1", "--service-cluster-ip-range=10.96.0.0/24",
 		"--service-account-issuer=https://test", "--service-account-key-file=accounts.key",
-		"--service-account-signing-key-file=accounts.key", "--kubelet-preferred-address-types=InternalIP")
+		"--service-account-signing-key-file=accounts.key", "--kubelet-preferred-address-types=InternalIP",
+		"--allow-privileged")
 
 	// The busybox image is also the pods' sandbox.
 	c.shell(t, `
 		mkdir -p busybox/bin
 		cp root/bin/busybox busybox/bin/
-		for name in chown rm sleep; do ln -s busybox busybox/bin/$name; done
+		for name in chown cp rm sleep; do ln -s busybox busybox/bin/$name; done
 		printf 'FROM scratch\nCOPY bin /bin\nCMD ["/bin/sleep", "1000000"]\n' >busybox/Dockerfile`)
 	c.buildImage(t, busyboxImage, "busybox")
 	c.export(t, busyboxImage)
@@ -92,7 +94,8 @@ func startCluster(t *testing.T) *cluster {
 	return c
 }
 
-// buildImages builds the node's and the engine's image. Servers that start later will have them.
+// buildImages builds the images of the node, the init container and the engine. Servers that start later will
+// have them.
 func (c *cluster) buildImages(t *testing.T) {
 	// The build stage is replaced by its script, so that no base image has to be pulled.
 	for tag, binary := range map[string]string{"dev": "$KVTIER_BIN", "released": absolute(t, released+"/kvtier")} {
@@ -102,8 +105,13 @@ func (c *cluster) buildImages(t *testing.T) {
 		c.export(t, nodeImage)
 	}
 
-	// In place of vLLM's image, use one with Python, a stand-in for the vllm command, and the kvtier
-	// command, with which a hostile pod tries the admin API.
+	wheels, pythonPackage := absolute(t, roots+"/wheels"), absolute(t, "../client/python")
+	c.shell(t, "PIP_NO_INDEX=1 PIP_FIND_LINKS="+wheels+" deploy/image/python.sh "+pythonPackage+" build/python 3.11")
+	c.buildImage(t, pythonImage, "--build-context build=build -f deploy/python.Dockerfile build")
+	c.export(t, pythonImage)
+
+	// In place of vLLM's image, use one with Python, numpy, a stand-in for the vllm command, and the kvtier
+	// command, with which a hostile pod tries the admin API. Like llm-d's, it does not run as root.
 	c.shell(t, `
 		mkdir base
 		cp deploy/testdata/engine.py base/vllm
@@ -113,10 +121,12 @@ func (c *cluster) buildImages(t *testing.T) {
 			COPY --from=root / /
 			COPY vllm kvtier /usr/local/bin/
 			ENV PATH=/usr/local/bin:/usr/bin PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels
+			RUN python3 -m pip install --no-cache-dir --no-compile numpy
+			USER 2000
 		END`)
-	c.buildImage(t, "base", "--build-context root="+absolute(t, roots+"/engine")+" base")
-	c.buildImage(t, engineImage, "--build-arg BASE=base -f deploy/engine.Dockerfile "+
-		"--volume "+absolute(t, roots+"/wheels")+":/wheels:ro "+absolute(t, "../client/python"))
+	withWheels := "--volume " + wheels + ":/wheels:ro "
+	c.buildImage(t, "base", withWheels+"--build-context root="+absolute(t, roots+"/engine")+" base")
+	c.buildImage(t, engineImage, withWheels+"--build-arg BASE=base -f deploy/engine.Dockerfile "+pythonPackage)
 	c.export(t, engineImage)
 	check(t, os.RemoveAll(c.dir+"/images"))
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"os"
 	"os/exec"
 	"regexp"
 	"slices"
@@ -52,6 +53,7 @@ func TestKubernetes(t *testing.T) {
 			{"first hit", r.testFirstHit},
 			{"move a conversation", r.testMoveConversation},
 			{"doctor", r.testDoctor},
+			{"stock image", r.testStockImage},
 			{"hostile pod", func(t *testing.T) { r.testHostilePod(t, "engines", 65532, 65532) }},
 			{"add tenants and a namespace", r.testReconfigure},
 			{"hostile root pod", func(t *testing.T) { r.testHostilePod(t, "legacy", 0, 21000) }},
@@ -214,6 +216,51 @@ func (r *release) testDoctor(t *testing.T) {
 	}
 }
 
+// testStockImage adds the init container of docs/guides/serving-stacks.md to a restricted pod under a quota.
+// That PYTHONPATH hides what engine.Dockerfile has added, which leaves the stock image.
+func (r *release) testStockImage(t *testing.T) {
+	_, patch, _ := strings.Cut(readFile(t, "../docs/guides/serving-stacks.md"), "```yaml")
+	patch, _, _ = strings.Cut(patch, "```")
+	patch = "spec:" + strings.NewReplacer("\n", "\n  ", "registry.example.com", registry).Replace(patch)
+	check(t, os.WriteFile(r.path("patch.yaml"), []byte(patch), 0o644))
+
+	r.shell(t, `kubectl patch --local --patch-file patch.yaml -o yaml -f - <<-END | kubectl create -f -
+		apiVersion: v1
+		kind: Pod
+		metadata: {namespace: engines, name: stock}
+		spec:
+		  nodeSelector: {kubernetes.io/hostname: gpu-1}
+		  terminationGracePeriodSeconds: 1
+		  securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
+		  containers:
+		    - name: engine
+		      image: `+engineImage+`
+		      command: [sleep, infinity]
+		      resources: {requests: {cpu: 100m}, limits: {memory: 1Gi}}
+		      securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+	END`)
+	kubectl(t, "-n", "engines", "wait", "pod/stock", "--for=condition=Ready", waitFlag)
+	defer kubectl(t, "-n", "engines", "delete", "pod/stock", "--wait=false")
+
+	out, err := enginePod{namespace: "engines", name: "stock"}.exec(`id && python3 -m kvtier.check && python3 -c '
+import kvtier, grpc, numpy, importlib.metadata as metadata
+print(kvtier.__file__, grpc.__file__, numpy.__file__, metadata.entry_points(group="vllm.general_plugins"))'`)
+	if err != nil {
+		t.Fatalf("use the package: %v\n%s", err, out)
+	}
+	for _, want := range []string{
+		"uid=2000", // engine.Dockerfile has kept the image's user
+		"/kvtier/kvtier/__init__.py",
+		"/kvtier/kvtier-dependencies/3.11/grpc/",
+		"/dist-packages/numpy/",
+		"value='kvtier.",
+	} {
+		if !strings.Contains(out, want) {
+			t.Errorf("want %q in:\n%s", want, out)
+		}
+	}
+}
+
 // enginePod describes a pod with the engine's image, which waits for "kubectl exec".
 type enginePod struct {
 	namespace, name, server string
@@ -366,7 +413,7 @@ func (r *release) testReconfigure(t *testing.T) {
 	}
 
 	// The API server must also accept the values that this cluster cannot run.
-	r.shell(t, r.template("daemonset.yaml", "gpus.hbm=2Gi,statePath=,ipv6=true")+
+	r.shell(t, r.template("daemonset.yaml", "gpus.hbm=2Gi,statePath=,ipv6=true,securityContext.privileged=true")+
 		" -f deploy/testdata/values.yaml | kubectl replace --dry-run=server -f -")
 
 	r.shell(t, upgrade)

@@ -132,6 +132,17 @@ func TestChartObjects(t *testing.T) {
 			},
 			lacks: words{"DaemonSet/kvtier.spec.selector": "team"},
 		},
+		{
+			name:   "without a user, the directories go to the image's",
+			values: "podSecurityContext.runAsUser=null,securityContext.runAsUser=null",
+			has:    words{nodePod: "chown,65532:65532"},
+		},
+		{
+			name:   "a privileged container may escalate",
+			values: "securityContext.privileged=true",
+			has:    words{nodePod + ".containers": "privileged:true"},
+			lacks:  words{nodePod + ".containers": "allowPrivilegeEscalation", jobPod: "allowPrivilegeEscalation"},
+		},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			objects := render(t, test.values)

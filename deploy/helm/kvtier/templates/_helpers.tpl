@@ -85,9 +85,25 @@ affinity:
 {{- end }}
 
 {{- define "kvtier.containerSecurity" -}}
-{{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true }}
-{{- $_ := set $context "capabilities" (dict "drop" (list "ALL")) }}
-{{- mergeOverwrite $context (.Values.securityContext | default dict | deepCopy) | toJson }}
+{{- $given := .Values.securityContext | default dict | deepCopy }}
+{{- $context := dict "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{- /* The API server refuses a privileged container that forbids escalation. */}}
+{{- if not $given.privileged }}
+{{- $_ := set $context "allowPrivilegeEscalation" false }}
+{{- end }}
+{{- mergeOverwrite $context $given | toJson }}
+{{- end }}
+
+{{/* The user of the node's container: its own, or else the pod's, or else the image's. */}}
+{{- define "kvtier.user" -}}
+{{- $user := 65532 }}
+{{- range $name := list "kvtier.podSecurity" "kvtier.containerSecurity" }}
+{{- $context := include $name $ | fromJson }}
+{{- if not (kindIs "invalid" $context.runAsUser) }}
+{{- $user = $context.runAsUser }}
+{{- end }}
+{{- end }}
+{{- int64 $user }}
 {{- end }}
 
 {{/* The node's security context, which values can widen. */}}

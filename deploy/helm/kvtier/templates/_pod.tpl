@@ -61,9 +61,7 @@ configuration as the others, because the leader applies its own tenants and limi
         {{- if .Values.volumePermissions.enabled }}
         - name: volume-permissions
           image: {{ .Values.volumePermissions.image }}
-          {{- $podUser := (include "kvtier.podSecurity" . | fromJson).runAsUser }}
-          {{- $user := dig "runAsUser" $podUser (include "kvtier.containerSecurity" . | fromJson) }}
-          command: [chown, "{{ int64 $user }}:{{ .Values.socket.group | int64 }}"]
+          command: [chown, "{{ include "kvtier.user" . }}:{{ .Values.socket.group | int64 }}"]
           args:
             {{- range include "kvtier.writableMounts" . | fromYamlArray }}
             - {{ .mountPath }}
