@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"errors"
+	"fmt"
 	"testing"
 
 	"github.com/kvtier/kvtier/client"
@@ -61,5 +62,23 @@ func TestDirectoryOnlyNodeKeepsTheIndexOfItsConfiguration(t *testing.T) {
 	}
 	if err := voter.Reload(cfg); err != nil || len(voter.NeedsRestart()) > 0 {
 		t.Errorf("a reload of the same configuration gives %v, and needs a restart for %v", err, voter.NeedsRestart())
+	}
+}
+
+// Its RAM tier has room for the shares of only seven tenants.
+func TestDirectoryOnlyNodeTakesManyTenants(t *testing.T) {
+	t.Parallel()
+	var tenants []config.Tenant
+	for i := range uint32(100) {
+		tenants = append(tenants, config.Tenant{Name: fmt.Sprint("t", i), UIDs: []uint32{4000 + i}})
+	}
+	cfg := clusterConfig(t, "")
+	cfg.DirectoryOnly, cfg.Tenants = true, tenants[:50]
+	cfg.InsecureListeners = []string{"peer", "gossip"}
+	voter := startNode(t, cfg)
+
+	cfg.Tenants = tenants
+	if err := voter.Reload(cfg); err != nil || len(voter.NeedsRestart()) > 0 {
+		t.Errorf("adding tenants gives %v, and needs a restart for %v", err, voter.NeedsRestart())
 	}
 }

@@ -103,12 +103,10 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		}
 	}
 
-	ram, err := t.opts.Drivers.RAM(ctx, t.cfg, t.opts.Logger, extentsChanged)
-	if err != nil {
+	if err := t.openRAM(ctx, extentsChanged); err != nil {
 		return err // the driver's error already names the tier
 	}
 
-	t.ram = ram
 	if t.cfg.NVMeBytes > 0 && t.opts.Drivers.NVMe == nil {
 		return fmt.Errorf("nvme: no disk driver is available; set nvme to 0: %w", paging.ErrInvalid)
 	}
@@ -163,6 +161,31 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 	t.changes = changefeed.New(t.hier)
 	return nil
 }
+
+// openRAM sets t.ram.
+func (t *tierSet) openRAM(ctx context.Context, extentsChanged func(tenant string)) error {
+	cfg := t.cfg
+	if cfg.DirectoryOnly {
+		cfg.Tenants = nil
+	}
+	ram, err := t.opts.Drivers.RAM(ctx, cfg, t.opts.Logger, extentsChanged)
+	if err != nil {
+		return err
+	}
+
+	t.ram = ram
+	if cfg.DirectoryOnly {
+		t.ram = ramWithoutShares{ram}
+	}
+	return nil
+}
+
+// ramWithoutShares is the RAM tier of a directory-only node. It guarantees its tenants no space: they store
+// nothing there, and the tier is too small for the minimum shares of more than a few.
+type ramWithoutShares struct{ attach.RAM }
+
+func (ramWithoutShares) CheckQuotas(map[string]int64) error { return nil }
+func (ramWithoutShares) SetQuotas(map[string]int64) error   { return nil }
 
 // openDevices opens the HBM tier on every device. It leaves out devices that fail, even if all do,
 // because the other tiers are still useful. Invalid settings are an error.
