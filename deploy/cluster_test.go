@@ -40,8 +40,8 @@ type cluster struct {
 // startCluster starts the control plane, and points kubectl and helm at it.
 func startCluster(t *testing.T) *cluster {
 	c := &cluster{dir: os.TempDir(), cgroups: strings.Fields(os.Getenv(cgroupsEnv)), servers: map[string]*exec.Cmd{}}
-	t.Cleanup(func() { c.logFailure(t) })
 	t.Setenv("KUBECONFIG", c.dir+"/share/kubeconfig")
+	t.Cleanup(func() { c.logFailure(t) }) // runs before the variable is restored
 
 	token := rand.Text()
 	c.shell(t, `
