@@ -168,6 +168,16 @@ func (q *peerQueries) ListLocalMisses(
 	return q.admin.ListLocalMisses(req)
 }
 
+func (q *peerQueries) PollTrace(
+	ctx context.Context,
+	req *kvtierv1.PollTraceRequest,
+) (*kvtierv1.PollTraceResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.admin.PollTrace(ctx, req)
+}
+
 func (q *peerQueries) GetLocalPurges(
 	ctx context.Context,
 	req *kvtierv1.GetLocalPurgesRequest,

@@ -33,6 +33,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/server/node/purge"
+	"github.com/kvtier/kvtier/server/node/tracerecord"
 	"github.com/kvtier/kvtier/server/presence"
 )
 
@@ -531,6 +532,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Locator:     locator,
 		Monitor:     s.monitor,
 		Purges:      s.purges,
+		Tap:         tracerecord.NewTap(hier.Namespace),
 		Cluster:     s.member.ref,
 		Sessions:    s.member.sessions,
 		Plans:       s.member.plans,
@@ -546,6 +548,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Locator:           locator,
 		Sessions:          s.member.sessions,
 		Admin:             adminService,
+		Tap:               adminService.Tap,
 		Logger:            s.log,
 		Accounts:          accounts,
 		Denials:           denials,

@@ -31,8 +31,6 @@ type Hierarchy struct {
 	copiers   copierPool
 	fetches   sync.Pool // of *fetch
 
-	observer atomic.Pointer[PromptObserver]
-
 	// mu guards everything below, including the state of the components.
 	mu           indexLock
 	lifecycle    *lifecycle

@@ -18,10 +18,10 @@ import (
 const partialSuffix = "\x00partial"
 
 // isPartial reports whether b is a partial block.
-func (b *block) isPartial() bool { return isPartialHash(&b.hash) }
+func (b *block) isPartial() bool { return IsPartialHash(&b.hash) }
 
-// isPartialHash reports whether a hash names a partial block.
-func isPartialHash(hash *paging.BlockHash) bool {
+// IsPartialHash reports whether a hash names a partial block.
+func IsPartialHash(hash *paging.BlockHash) bool {
 	return string(hash[len(hash)-len(partialSuffix):]) == partialSuffix
 }
 

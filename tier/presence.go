@@ -91,7 +91,6 @@ func (h *Hierarchy) RecordLookup(req FetchRequest, seen Prefix) error {
 		Namespace: req.Namespace, Hashes: req.Hashes, FirstBlock: req.FirstBlock, Parts: req.Parts,
 	})
 	defer h.recycleFetch(f)
-	h.observePrompt(&f.req)
 
 	h.mu.lockDeferringHits()
 	defer h.mu.Unlock()

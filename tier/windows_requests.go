@@ -31,7 +31,7 @@ func (f *fetch) trackWindowsLocked(resumes bool) {
 
 	// A partial block is no part of its chain, so the states before it must stay.
 	rows := f.plannedRows
-	if rows > 0 && isPartialHash(&f.req.Hashes[rows-1]) {
+	if rows > 0 && IsPartialHash(&f.req.Hashes[rows-1]) {
 		rows -= n.prefixStep
 		resumes = false
 	}
@@ -55,7 +55,7 @@ func (f *fetch) readsWindows() bool {
 // sets p.Branch.
 func (f *fetch) trackPromptLocked(p *prompts.Prompt[blockRef]) {
 	n := f.ns
-	if !f.readsWindows() || isPartialHash(&f.req.Hashes[len(f.rows)-1]) {
+	if !f.readsWindows() || IsPartialHash(&f.req.Hashes[len(f.rows)-1]) {
 		return
 	}
 	if len(f.rows)-f.plannedRows < n.step {
@@ -100,7 +100,7 @@ func (f *fetch) revealedBranchLocked() int {
 // trackWindowsLocked reports a write of prompt p, which may be nil, to the windowTracker.
 func (res *Reservation) trackWindowsLocked(req *ReserveRequest, out []paging.Outcome, p *prompts.Prompt[blockRef]) {
 	h, n := res.h, res.ns
-	if n.windowedParts.IsEmpty() || isPartialHash(&req.Hashes[len(req.Hashes)-1]) {
+	if n.windowedParts.IsEmpty() || IsPartialHash(&req.Hashes[len(req.Hashes)-1]) {
 		return
 	}
 

@@ -75,7 +75,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		return req, nil, a.noHBMError()
 	}
 	req.Device = a.deviceIndex()
-	req.SkipHitStats = r.SkipHitStats || a.readsSameBlocksAsRankZero()
+	req.SkipHitStats = r.SkipHitStats || a.ReadsSameBlocksAsRankZero()
 
 	if layout, err = a.resolveLayout(r.Namespace); err != nil {
 		return req, nil, err
@@ -86,9 +86,9 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	return req, layout, nil
 }
 
-// readsSameBlocksAsRankZero reports whether the attachment serves only ranks other than 0. Such
+// ReadsSameBlocksAsRankZero reports whether the attachment serves only ranks other than 0. Such
 // ranks read the same blocks as rank 0, so their reads are left out of the hit rate.
-func (a *Attachment) readsSameBlocksAsRankZero() bool {
+func (a *Attachment) ReadsSameBlocksAsRankZero() bool {
 	return len(a.ranks) > 0 && !slices.Contains(a.ranks, 0)
 }
 

@@ -281,6 +281,67 @@ func (Verdict) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{2}
 }
 
+// TraceObstacle is a reason why the cache's behavior cannot be predicted from a request.
+type TraceObstacle int32
+
+const (
+	// There is none.
+	TraceObstacle_TRACE_OBSTACLE_UNSPECIFIED TraceObstacle = 0
+	// The client did not name the blocks in its engine's own cache, so the request lacks its start.
+	TraceObstacle_TRACE_OBSTACLE_NO_START TraceObstacle = 1
+	// The engine saves window pages or states by unknown rules.
+	TraceObstacle_TRACE_OBSTACLE_UNKNOWN_SAVES TraceObstacle = 2
+	// The engine looks up a prompt in pieces, and has a namespace for each rank and pool.
+	TraceObstacle_TRACE_OBSTACLE_PIECES TraceObstacle = 3
+	// The engine is exclusive: it saves blocks when it evicts them.
+	TraceObstacle_TRACE_OBSTACLE_EXCLUSIVE TraceObstacle = 4
+)
+
+// Enum value maps for TraceObstacle.
+var (
+	TraceObstacle_name = map[int32]string{
+		0: "TRACE_OBSTACLE_UNSPECIFIED",
+		1: "TRACE_OBSTACLE_NO_START",
+		2: "TRACE_OBSTACLE_UNKNOWN_SAVES",
+		3: "TRACE_OBSTACLE_PIECES",
+		4: "TRACE_OBSTACLE_EXCLUSIVE",
+	}
+	TraceObstacle_value = map[string]int32{
+		"TRACE_OBSTACLE_UNSPECIFIED":   0,
+		"TRACE_OBSTACLE_NO_START":      1,
+		"TRACE_OBSTACLE_UNKNOWN_SAVES": 2,
+		"TRACE_OBSTACLE_PIECES":        3,
+		"TRACE_OBSTACLE_EXCLUSIVE":     4,
+	}
+)
+
+func (x TraceObstacle) Enum() *TraceObstacle {
+	p := new(TraceObstacle)
+	*p = x
+	return p
+}
+
+func (x TraceObstacle) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (TraceObstacle) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_admin_proto_enumTypes[3].Descriptor()
+}
+
+func (TraceObstacle) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_admin_proto_enumTypes[3]
+}
+
+func (x TraceObstacle) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use TraceObstacle.Descriptor instead.
+func (TraceObstacle) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{3}
+}
+
 // GetStatusRequest is the request for GetStatus.
 type GetStatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -5644,15 +5705,17 @@ func (x *RecordTraceRequest) GetMaxRequests() uint64 {
 	return 0
 }
 
-// RecordTraceResponse is one message of RecordTrace. The first is empty.
+// RecordTraceResponse is one message of RecordTrace. The first has no request, and shows that the recording has begun.
 type RecordTraceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The next request.
 	Request *TraceRequest `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
 	// Last message only: the limit that ended the recording.
 	Limit string `protobuf:"bytes,2,opt,name=limit,proto3" json:"limit,omitempty"`
-	// Last message only: calls that were left out because the caller read too slowly.
-	DroppedCalls  uint64 `protobuf:"varint,3,opt,name=dropped_calls,json=droppedCalls,proto3" json:"dropped_calls,omitempty"`
+	// With coverage or limit: requests that were left out so far because the recording could not keep up.
+	DroppedCalls uint64 `protobuf:"varint,3,opt,name=dropped_calls,json=droppedCalls,proto3" json:"dropped_calls,omitempty"`
+	// In the first and the last message, and whenever it changes. Absent in the first: the node runs release 0.3.
+	Coverage      *TraceCoverage `protobuf:"bytes,4,opt,name=coverage,proto3" json:"coverage,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5708,7 +5771,151 @@ func (x *RecordTraceResponse) GetDroppedCalls() uint64 {
 	return 0
 }
 
-// TraceRequest is one recorded prompt.
+func (x *RecordTraceResponse) GetCoverage() *TraceCoverage {
+	if x != nil {
+		return x.Coverage
+	}
+	return nil
+}
+
+// TraceCoverage says what a recording has covered and missed so far.
+type TraceCoverage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Nodes that were recorded for some of the time or all of it. Directory-only nodes do not count.
+	Nodes uint32 `protobuf:"varint,1,opt,name=nodes,proto3" json:"nodes,omitempty"`
+	// Nodes that were not recorded for all of the time, by name.
+	MissedNodes []*MissedNode `protobuf:"bytes,2,rep,name=missed_nodes,json=missedNodes,proto3" json:"missed_nodes,omitempty"`
+	// Lookups that were left out because they name a set of blocks, and no prompt.
+	SetLookups uint64 `protobuf:"varint,3,opt,name=set_lookups,json=setLookups,proto3" json:"set_lookups,omitempty"`
+	// Saves that were left out because the recording could not keep up. Some of them were replies.
+	DroppedSaves  uint64 `protobuf:"varint,4,opt,name=dropped_saves,json=droppedSaves,proto3" json:"dropped_saves,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TraceCoverage) Reset() {
+	*x = TraceCoverage{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TraceCoverage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TraceCoverage) ProtoMessage() {}
+
+func (x *TraceCoverage) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TraceCoverage.ProtoReflect.Descriptor instead.
+func (*TraceCoverage) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
+}
+
+func (x *TraceCoverage) GetNodes() uint32 {
+	if x != nil {
+		return x.Nodes
+	}
+	return 0
+}
+
+func (x *TraceCoverage) GetMissedNodes() []*MissedNode {
+	if x != nil {
+		return x.MissedNodes
+	}
+	return nil
+}
+
+func (x *TraceCoverage) GetSetLookups() uint64 {
+	if x != nil {
+		return x.SetLookups
+	}
+	return 0
+}
+
+func (x *TraceCoverage) GetDroppedSaves() uint64 {
+	if x != nil {
+		return x.DroppedSaves
+	}
+	return 0
+}
+
+// MissedNode is a node whose requests a recording lacks.
+type MissedNode struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The first reason why it could not be recorded.
+	Cause string `protobuf:"bytes,2,opt,name=cause,proto3" json:"cause,omitempty"`
+	// It was recorded for some of the time.
+	Partly        bool `protobuf:"varint,3,opt,name=partly,proto3" json:"partly,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MissedNode) Reset() {
+	*x = MissedNode{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MissedNode) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MissedNode) ProtoMessage() {}
+
+func (x *MissedNode) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MissedNode.ProtoReflect.Descriptor instead.
+func (*MissedNode) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
+}
+
+func (x *MissedNode) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *MissedNode) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *MissedNode) GetPartly() bool {
+	if x != nil {
+		return x.Partly
+	}
+	return false
+}
+
+// TraceRequest is one recorded request.
 type TraceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Time since the recording began.
@@ -5718,14 +5925,28 @@ type TraceRequest struct {
 	// Tokens per block.
 	BlockTokens uint32 `protobuf:"varint,3,opt,name=block_tokens,json=blockTokens,proto3" json:"block_tokens,omitempty"`
 	// Sequence numbers of the blocks. Equal numbers mean equal prefixes.
-	Blocks        []uint32 `protobuf:"varint,4,rep,packed,name=blocks,proto3" json:"blocks,omitempty"`
+	Blocks []uint32 `protobuf:"varint,4,rep,packed,name=blocks,proto3" json:"blocks,omitempty"`
+	// Sequence number of the node that was asked.
+	Node uint32 `protobuf:"varint,5,opt,name=node,proto3" json:"node,omitempty"`
+	// Nodes that store pages and are being recorded at this time.
+	Nodes uint32 `protobuf:"varint,6,opt,name=nodes,proto3" json:"nodes,omitempty"`
+	// Leading tokens that the engine had in its own cache.
+	EngineTokens uint32 `protobuf:"varint,7,opt,name=engine_tokens,json=engineTokens,proto3" json:"engine_tokens,omitempty"`
+	// Leading tokens that the engine had, or the lookup found.
+	FoundTokens uint32 `protobuf:"varint,8,opt,name=found_tokens,json=foundTokens,proto3" json:"found_tokens,omitempty"`
+	// What the model stores. Absent: the node runs release 0.3.
+	Sizes *TraceSizes `protobuf:"bytes,9,opt,name=sizes,proto3" json:"sizes,omitempty"`
+	// Why the request does not describe the workload well enough for a prediction.
+	Obstacle TraceObstacle `protobuf:"varint,10,opt,name=obstacle,proto3,enum=kvtier.v1.TraceObstacle" json:"obstacle,omitempty"`
+	// The blocks that engines have saved since the previous request, and that no prompt had.
+	Replies       []*TraceReply `protobuf:"bytes,11,rep,name=replies,proto3" json:"replies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TraceRequest) Reset() {
 	*x = TraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5737,7 +5958,7 @@ func (x *TraceRequest) String() string {
 func (*TraceRequest) ProtoMessage() {}
 
 func (x *TraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5750,7 +5971,7 @@ func (x *TraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRequest.ProtoReflect.Descriptor instead.
 func (*TraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *TraceRequest) GetTimestampMs() uint32 {
@@ -5781,6 +6002,183 @@ func (x *TraceRequest) GetBlocks() []uint32 {
 	return nil
 }
 
+func (x *TraceRequest) GetNode() uint32 {
+	if x != nil {
+		return x.Node
+	}
+	return 0
+}
+
+func (x *TraceRequest) GetNodes() uint32 {
+	if x != nil {
+		return x.Nodes
+	}
+	return 0
+}
+
+func (x *TraceRequest) GetEngineTokens() uint32 {
+	if x != nil {
+		return x.EngineTokens
+	}
+	return 0
+}
+
+func (x *TraceRequest) GetFoundTokens() uint32 {
+	if x != nil {
+		return x.FoundTokens
+	}
+	return 0
+}
+
+func (x *TraceRequest) GetSizes() *TraceSizes {
+	if x != nil {
+		return x.Sizes
+	}
+	return nil
+}
+
+func (x *TraceRequest) GetObstacle() TraceObstacle {
+	if x != nil {
+		return x.Obstacle
+	}
+	return TraceObstacle_TRACE_OBSTACLE_UNSPECIFIED
+}
+
+func (x *TraceRequest) GetReplies() []*TraceReply {
+	if x != nil {
+		return x.Replies
+	}
+	return nil
+}
+
+// TraceSizes is the space that a model's pages take on a node, over all layers and ranks.
+type TraceSizes struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Blocks of the trace that are stored together. At least 1.
+	Span uint32 `protobuf:"varint,1,opt,name=span,proto3" json:"span,omitempty"`
+	// Full-attention pages of one span.
+	SpanBytes uint64 `protobuf:"varint,2,opt,name=span_bytes,json=spanBytes,proto3" json:"span_bytes,omitempty"`
+	// Sliding-window pages of one span.
+	WindowBytes uint64 `protobuf:"varint,3,opt,name=window_bytes,json=windowBytes,proto3" json:"window_bytes,omitempty"`
+	// Spans at the end of a prefix whose window pages a hit needs.
+	WindowSpans uint32 `protobuf:"varint,4,opt,name=window_spans,json=windowSpans,proto3" json:"window_spans,omitempty"`
+	// Recurrent states at the end of a prefix.
+	StateBytes    uint64 `protobuf:"varint,5,opt,name=state_bytes,json=stateBytes,proto3" json:"state_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TraceSizes) Reset() {
+	*x = TraceSizes{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TraceSizes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TraceSizes) ProtoMessage() {}
+
+func (x *TraceSizes) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TraceSizes.ProtoReflect.Descriptor instead.
+func (*TraceSizes) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
+}
+
+func (x *TraceSizes) GetSpan() uint32 {
+	if x != nil {
+		return x.Span
+	}
+	return 0
+}
+
+func (x *TraceSizes) GetSpanBytes() uint64 {
+	if x != nil {
+		return x.SpanBytes
+	}
+	return 0
+}
+
+func (x *TraceSizes) GetWindowBytes() uint64 {
+	if x != nil {
+		return x.WindowBytes
+	}
+	return 0
+}
+
+func (x *TraceSizes) GetWindowSpans() uint32 {
+	if x != nil {
+		return x.WindowSpans
+	}
+	return 0
+}
+
+func (x *TraceSizes) GetStateBytes() uint64 {
+	if x != nil {
+		return x.StateBytes
+	}
+	return 0
+}
+
+// TraceReply is a run of saved blocks.
+type TraceReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Sequence numbers: first that of the block which the run continues, and then the last one of each span.
+	Blocks        []uint32 `protobuf:"varint,1,rep,packed,name=blocks,proto3" json:"blocks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TraceReply) Reset() {
+	*x = TraceReply{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TraceReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TraceReply) ProtoMessage() {}
+
+func (x *TraceReply) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TraceReply.ProtoReflect.Descriptor instead.
+func (*TraceReply) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
+}
+
+func (x *TraceReply) GetBlocks() []uint32 {
+	if x != nil {
+		return x.Blocks
+	}
+	return nil
+}
+
 // VerifyClaimsRequest is the request for VerifyClaims.
 type VerifyClaimsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5794,7 +6192,7 @@ type VerifyClaimsRequest struct {
 
 func (x *VerifyClaimsRequest) Reset() {
 	*x = VerifyClaimsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5806,7 +6204,7 @@ func (x *VerifyClaimsRequest) String() string {
 func (*VerifyClaimsRequest) ProtoMessage() {}
 
 func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5819,7 +6217,7 @@ func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *VerifyClaimsRequest) GetNode() []byte {
@@ -5855,7 +6253,7 @@ type VerifyClaimsResponse struct {
 
 func (x *VerifyClaimsResponse) Reset() {
 	*x = VerifyClaimsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5867,7 +6265,7 @@ func (x *VerifyClaimsResponse) String() string {
 func (*VerifyClaimsResponse) ProtoMessage() {}
 
 func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5880,7 +6278,7 @@ func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *VerifyClaimsResponse) GetBlocks() uint64 {
@@ -5936,7 +6334,7 @@ type ScrubPagesRequest struct {
 
 func (x *ScrubPagesRequest) Reset() {
 	*x = ScrubPagesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5948,7 +6346,7 @@ func (x *ScrubPagesRequest) String() string {
 func (*ScrubPagesRequest) ProtoMessage() {}
 
 func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5961,7 +6359,7 @@ func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesRequest.ProtoReflect.Descriptor instead.
 func (*ScrubPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ScrubPagesRequest) GetNode() []byte {
@@ -6013,7 +6411,7 @@ type ScrubPagesResponse struct {
 
 func (x *ScrubPagesResponse) Reset() {
 	*x = ScrubPagesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6025,7 +6423,7 @@ func (x *ScrubPagesResponse) String() string {
 func (*ScrubPagesResponse) ProtoMessage() {}
 
 func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6038,7 +6436,7 @@ func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesResponse.ProtoReflect.Descriptor instead.
 func (*ScrubPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ScrubPagesResponse) GetNextCursor() uint64 {
@@ -6094,7 +6492,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6106,7 +6504,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6119,7 +6517,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ListNamespacesRequest) GetSelector() *NamespaceSelector {
@@ -6151,7 +6549,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6163,7 +6561,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6176,7 +6574,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceStatus {
@@ -6240,7 +6638,7 @@ type StorageUsage struct {
 
 func (x *StorageUsage) Reset() {
 	*x = StorageUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6252,7 +6650,7 @@ func (x *StorageUsage) String() string {
 func (*StorageUsage) ProtoMessage() {}
 
 func (x *StorageUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6265,7 +6663,7 @@ func (x *StorageUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageUsage.ProtoReflect.Descriptor instead.
 func (*StorageUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *StorageUsage) GetBlocks() uint64 {
@@ -6328,7 +6726,7 @@ type NamespaceStatus struct {
 
 func (x *NamespaceStatus) Reset() {
 	*x = NamespaceStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6340,7 +6738,7 @@ func (x *NamespaceStatus) String() string {
 func (*NamespaceStatus) ProtoMessage() {}
 
 func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6353,7 +6751,7 @@ func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceStatus.ProtoReflect.Descriptor instead.
 func (*NamespaceStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *NamespaceStatus) GetNamespaceId() []byte {
@@ -6421,7 +6819,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6433,7 +6831,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6446,7 +6844,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 // ListTenantsResponse is the response of ListTenants.
@@ -6464,7 +6862,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6476,7 +6874,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6489,7 +6887,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*TenantStatus {
@@ -6534,7 +6932,7 @@ type EngineURL struct {
 
 func (x *EngineURL) Reset() {
 	*x = EngineURL{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6546,7 +6944,7 @@ func (x *EngineURL) String() string {
 func (*EngineURL) ProtoMessage() {}
 
 func (x *EngineURL) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6559,7 +6957,7 @@ func (x *EngineURL) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EngineURL.ProtoReflect.Descriptor instead.
 func (*EngineURL) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *EngineURL) GetTenant() string {
@@ -6630,7 +7028,7 @@ type TenantStatus struct {
 
 func (x *TenantStatus) Reset() {
 	*x = TenantStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6642,7 +7040,7 @@ func (x *TenantStatus) String() string {
 func (*TenantStatus) ProtoMessage() {}
 
 func (x *TenantStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6655,7 +7053,7 @@ func (x *TenantStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
 func (*TenantStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *TenantStatus) GetName() string {
@@ -6727,7 +7125,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6739,7 +7137,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6752,7 +7150,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *PurgeRequest) GetSelector() *NamespaceSelector {
@@ -6780,7 +7178,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6792,7 +7190,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6805,7 +7203,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *PurgeResponse) GetGeneration() uint64 {
@@ -6826,7 +7224,7 @@ type GetPurgeStatusRequest struct {
 
 func (x *GetPurgeStatusRequest) Reset() {
 	*x = GetPurgeStatusRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6838,7 +7236,7 @@ func (x *GetPurgeStatusRequest) String() string {
 func (*GetPurgeStatusRequest) ProtoMessage() {}
 
 func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6851,7 +7249,7 @@ func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *GetPurgeStatusRequest) GetGeneration() uint64 {
@@ -6874,7 +7272,7 @@ type GetPurgeStatusResponse struct {
 
 func (x *GetPurgeStatusResponse) Reset() {
 	*x = GetPurgeStatusResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6886,7 +7284,7 @@ func (x *GetPurgeStatusResponse) String() string {
 func (*GetPurgeStatusResponse) ProtoMessage() {}
 
 func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6899,7 +7297,7 @@ func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
@@ -6942,7 +7340,7 @@ type NodePurgeStatus struct {
 
 func (x *NodePurgeStatus) Reset() {
 	*x = NodePurgeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[84]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6954,7 +7352,7 @@ func (x *NodePurgeStatus) String() string {
 func (*NodePurgeStatus) ProtoMessage() {}
 
 func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[84]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6967,7 +7365,7 @@ func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
 func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *NodePurgeStatus) GetNode() []byte {
@@ -7468,16 +7866,48 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x12RecordTraceRequest\x128\n" +
 	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x125\n" +
 	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12!\n" +
-	"\fmax_requests\x18\x03 \x01(\x04R\vmaxRequests\"\x83\x01\n" +
+	"\fmax_requests\x18\x03 \x01(\x04R\vmaxRequests\"\xb9\x01\n" +
 	"\x13RecordTraceResponse\x121\n" +
 	"\arequest\x18\x01 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\tR\x05limit\x12#\n" +
-	"\rdropped_calls\x18\x03 \x01(\x04R\fdroppedCalls\"\x84\x01\n" +
+	"\rdropped_calls\x18\x03 \x01(\x04R\fdroppedCalls\x124\n" +
+	"\bcoverage\x18\x04 \x01(\v2\x18.kvtier.v1.TraceCoverageR\bcoverage\"\xa5\x01\n" +
+	"\rTraceCoverage\x12\x14\n" +
+	"\x05nodes\x18\x01 \x01(\rR\x05nodes\x128\n" +
+	"\fmissed_nodes\x18\x02 \x03(\v2\x15.kvtier.v1.MissedNodeR\vmissedNodes\x12\x1f\n" +
+	"\vset_lookups\x18\x03 \x01(\x04R\n" +
+	"setLookups\x12#\n" +
+	"\rdropped_saves\x18\x04 \x01(\x04R\fdroppedSaves\"N\n" +
+	"\n" +
+	"MissedNode\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x16\n" +
+	"\x06partly\x18\x03 \x01(\bR\x06partly\"\x8a\x03\n" +
 	"\fTraceRequest\x12!\n" +
 	"\ftimestamp_ms\x18\x01 \x01(\rR\vtimestampMs\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\rR\x06tenant\x12!\n" +
 	"\fblock_tokens\x18\x03 \x01(\rR\vblockTokens\x12\x16\n" +
-	"\x06blocks\x18\x04 \x03(\rR\x06blocks\"A\n" +
+	"\x06blocks\x18\x04 \x03(\rR\x06blocks\x12\x12\n" +
+	"\x04node\x18\x05 \x01(\rR\x04node\x12\x14\n" +
+	"\x05nodes\x18\x06 \x01(\rR\x05nodes\x12#\n" +
+	"\rengine_tokens\x18\a \x01(\rR\fengineTokens\x12!\n" +
+	"\ffound_tokens\x18\b \x01(\rR\vfoundTokens\x12+\n" +
+	"\x05sizes\x18\t \x01(\v2\x15.kvtier.v1.TraceSizesR\x05sizes\x124\n" +
+	"\bobstacle\x18\n" +
+	" \x01(\x0e2\x18.kvtier.v1.TraceObstacleR\bobstacle\x12/\n" +
+	"\areplies\x18\v \x03(\v2\x15.kvtier.v1.TraceReplyR\areplies\"\xa6\x01\n" +
+	"\n" +
+	"TraceSizes\x12\x12\n" +
+	"\x04span\x18\x01 \x01(\rR\x04span\x12\x1d\n" +
+	"\n" +
+	"span_bytes\x18\x02 \x01(\x04R\tspanBytes\x12!\n" +
+	"\fwindow_bytes\x18\x03 \x01(\x04R\vwindowBytes\x12!\n" +
+	"\fwindow_spans\x18\x04 \x01(\rR\vwindowSpans\x12\x1f\n" +
+	"\vstate_bytes\x18\x05 \x01(\x04R\n" +
+	"stateBytes\"$\n" +
+	"\n" +
+	"TraceReply\x12\x16\n" +
+	"\x06blocks\x18\x01 \x03(\rR\x06blocks\"A\n" +
 	"\x13VerifyClaimsRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x16\n" +
 	"\x06repair\x18\x02 \x01(\bR\x06repair\"\xae\x01\n" +
@@ -7616,7 +8046,13 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x11VERDICT_IN_FLIGHT\x10\f\x12\x13\n" +
 	"\x0fVERDICT_UNKNOWN\x10\r\x12\x16\n" +
 	"\x12VERDICT_LEASE_LOST\x10\x0e\x12\x17\n" +
-	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\xe2\x10\n" +
+	"\x13VERDICT_NOT_CLAIMED\x10\x0f*\xa7\x01\n" +
+	"\rTraceObstacle\x12\x1e\n" +
+	"\x1aTRACE_OBSTACLE_UNSPECIFIED\x10\x00\x12\x1b\n" +
+	"\x17TRACE_OBSTACLE_NO_START\x10\x01\x12 \n" +
+	"\x1cTRACE_OBSTACLE_UNKNOWN_SAVES\x10\x02\x12\x19\n" +
+	"\x15TRACE_OBSTACLE_PIECES\x10\x03\x12\x1c\n" +
+	"\x18TRACE_OBSTACLE_EXCLUSIVE\x10\x042\xe2\x10\n" +
 	"\fAdminService\x12F\n" +
 	"\tGetStatus\x12\x1b.kvtier.v1.GetStatusRequest\x1a\x1c.kvtier.v1.GetStatusResponse\x12F\n" +
 	"\tListTiers\x12\x1b.kvtier.v1.ListTiersRequest\x1a\x1c.kvtier.v1.ListTiersResponse\x12I\n" +
@@ -7664,255 +8100,265 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_admin_proto_rawDescData
 }
 
-var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
+var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 91)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Cause)(0),                      // 0: kvtier.v1.Cause
 	(ObjectStoreAccess)(0),          // 1: kvtier.v1.ObjectStoreAccess
 	(Verdict)(0),                    // 2: kvtier.v1.Verdict
-	(*GetStatusRequest)(nil),        // 3: kvtier.v1.GetStatusRequest
-	(*GetStatusResponse)(nil),       // 4: kvtier.v1.GetStatusResponse
-	(*Diagnosis)(nil),               // 5: kvtier.v1.Diagnosis
-	(*ObjectStoreStatus)(nil),       // 6: kvtier.v1.ObjectStoreStatus
-	(*ClusterStatus)(nil),           // 7: kvtier.v1.ClusterStatus
-	(*ConfigValue)(nil),             // 8: kvtier.v1.ConfigValue
-	(*ListTiersRequest)(nil),        // 9: kvtier.v1.ListTiersRequest
-	(*ListTiersResponse)(nil),       // 10: kvtier.v1.ListTiersResponse
-	(*TierStatus)(nil),              // 11: kvtier.v1.TierStatus
-	(*PoolStatus)(nil),              // 12: kvtier.v1.PoolStatus
-	(*DiskStatus)(nil),              // 13: kvtier.v1.DiskStatus
-	(*ListBlocksRequest)(nil),       // 14: kvtier.v1.ListBlocksRequest
-	(*ListBlocksResponse)(nil),      // 15: kvtier.v1.ListBlocksResponse
-	(*GetBlockRequest)(nil),         // 16: kvtier.v1.GetBlockRequest
-	(*GetBlockResponse)(nil),        // 17: kvtier.v1.GetBlockResponse
-	(*BlockInfo)(nil),               // 18: kvtier.v1.BlockInfo
-	(*PageInfo)(nil),                // 19: kvtier.v1.PageInfo
-	(*AttachmentInfo)(nil),          // 20: kvtier.v1.AttachmentInfo
-	(*InitClusterRequest)(nil),      // 21: kvtier.v1.InitClusterRequest
-	(*InitClusterResponse)(nil),     // 22: kvtier.v1.InitClusterResponse
-	(*FinalizeUpgradeRequest)(nil),  // 23: kvtier.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil), // 24: kvtier.v1.FinalizeUpgradeResponse
-	(*RemoveNodeRequest)(nil),       // 25: kvtier.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),      // 26: kvtier.v1.RemoveNodeResponse
-	(*GetHealthRequest)(nil),        // 27: kvtier.v1.GetHealthRequest
-	(*GetHealthResponse)(nil),       // 28: kvtier.v1.GetHealthResponse
-	(*ListNodesRequest)(nil),        // 29: kvtier.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 30: kvtier.v1.ListNodesResponse
-	(*NodeStatus)(nil),              // 31: kvtier.v1.NodeStatus
-	(*NodeTraffic)(nil),             // 32: kvtier.v1.NodeTraffic
-	(*LatencyBucket)(nil),           // 33: kvtier.v1.LatencyBucket
-	(*ModelUsage)(nil),              // 34: kvtier.v1.ModelUsage
-	(*CacheUsage)(nil),              // 35: kvtier.v1.CacheUsage
-	(*WaitTimes)(nil),               // 36: kvtier.v1.WaitTimes
-	(*ExplainRequest)(nil),          // 37: kvtier.v1.ExplainRequest
-	(*ExplainResponse)(nil),         // 38: kvtier.v1.ExplainResponse
-	(*BlockExplanation)(nil),        // 39: kvtier.v1.BlockExplanation
-	(*ListMissesRequest)(nil),       // 40: kvtier.v1.ListMissesRequest
-	(*ListMissesResponse)(nil),      // 41: kvtier.v1.ListMissesResponse
-	(*PromptMiss)(nil),              // 42: kvtier.v1.PromptMiss
-	(*SaveSnapshotRequest)(nil),     // 43: kvtier.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),    // 44: kvtier.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),  // 45: kvtier.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil), // 46: kvtier.v1.RestoreSnapshotResponse
-	(*PlannedStep)(nil),             // 47: kvtier.v1.PlannedStep
-	(*UnplacedData)(nil),            // 48: kvtier.v1.UnplacedData
-	(*PlanProposal)(nil),            // 49: kvtier.v1.PlanProposal
-	(*PlanProgress)(nil),            // 50: kvtier.v1.PlanProgress
-	(*PlanStatus)(nil),              // 51: kvtier.v1.PlanStatus
-	(*DrainNodeRequest)(nil),        // 52: kvtier.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),       // 53: kvtier.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),      // 54: kvtier.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),     // 55: kvtier.v1.UndrainNodeResponse
-	(*PlanRebalanceRequest)(nil),    // 56: kvtier.v1.PlanRebalanceRequest
-	(*PlanRebalanceResponse)(nil),   // 57: kvtier.v1.PlanRebalanceResponse
-	(*ApplyPlanRequest)(nil),        // 58: kvtier.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),       // 59: kvtier.v1.ApplyPlanResponse
-	(*GetPlanRequest)(nil),          // 60: kvtier.v1.GetPlanRequest
-	(*GetPlanResponse)(nil),         // 61: kvtier.v1.GetPlanResponse
-	(*ListPlansRequest)(nil),        // 62: kvtier.v1.ListPlansRequest
-	(*ListPlansResponse)(nil),       // 63: kvtier.v1.ListPlansResponse
-	(*CancelPlanRequest)(nil),       // 64: kvtier.v1.CancelPlanRequest
-	(*CancelPlanResponse)(nil),      // 65: kvtier.v1.CancelPlanResponse
-	(*ListAuditRequest)(nil),        // 66: kvtier.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),       // 67: kvtier.v1.ListAuditResponse
-	(*RecordTraceRequest)(nil),      // 68: kvtier.v1.RecordTraceRequest
-	(*RecordTraceResponse)(nil),     // 69: kvtier.v1.RecordTraceResponse
-	(*TraceRequest)(nil),            // 70: kvtier.v1.TraceRequest
-	(*VerifyClaimsRequest)(nil),     // 71: kvtier.v1.VerifyClaimsRequest
-	(*VerifyClaimsResponse)(nil),    // 72: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesRequest)(nil),       // 73: kvtier.v1.ScrubPagesRequest
-	(*ScrubPagesResponse)(nil),      // 74: kvtier.v1.ScrubPagesResponse
-	(*ListNamespacesRequest)(nil),   // 75: kvtier.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 76: kvtier.v1.ListNamespacesResponse
-	(*StorageUsage)(nil),            // 77: kvtier.v1.StorageUsage
-	(*NamespaceStatus)(nil),         // 78: kvtier.v1.NamespaceStatus
-	(*ListTenantsRequest)(nil),      // 79: kvtier.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),     // 80: kvtier.v1.ListTenantsResponse
-	(*EngineURL)(nil),               // 81: kvtier.v1.EngineURL
-	(*TenantStatus)(nil),            // 82: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 83: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 84: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 85: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 86: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 87: kvtier.v1.NodePurgeStatus
-	nil,                             // 88: kvtier.v1.GetStatusResponse.CountersEntry
-	nil,                             // 89: kvtier.v1.CacheUsage.MissedTokensEntry
-	(*timestamppb.Timestamp)(nil),   // 90: google.protobuf.Timestamp
-	(Tier)(0),                       // 91: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 92: google.protobuf.Duration
-	(*NamespaceSelector)(nil),       // 93: kvtier.v1.NamespaceSelector
-	(Reason)(0),                     // 94: kvtier.v1.Reason
-	(*PlanStep)(nil),                // 95: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 96: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 97: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 98: kvtier.v1.AuditRecord
+	(TraceObstacle)(0),              // 3: kvtier.v1.TraceObstacle
+	(*GetStatusRequest)(nil),        // 4: kvtier.v1.GetStatusRequest
+	(*GetStatusResponse)(nil),       // 5: kvtier.v1.GetStatusResponse
+	(*Diagnosis)(nil),               // 6: kvtier.v1.Diagnosis
+	(*ObjectStoreStatus)(nil),       // 7: kvtier.v1.ObjectStoreStatus
+	(*ClusterStatus)(nil),           // 8: kvtier.v1.ClusterStatus
+	(*ConfigValue)(nil),             // 9: kvtier.v1.ConfigValue
+	(*ListTiersRequest)(nil),        // 10: kvtier.v1.ListTiersRequest
+	(*ListTiersResponse)(nil),       // 11: kvtier.v1.ListTiersResponse
+	(*TierStatus)(nil),              // 12: kvtier.v1.TierStatus
+	(*PoolStatus)(nil),              // 13: kvtier.v1.PoolStatus
+	(*DiskStatus)(nil),              // 14: kvtier.v1.DiskStatus
+	(*ListBlocksRequest)(nil),       // 15: kvtier.v1.ListBlocksRequest
+	(*ListBlocksResponse)(nil),      // 16: kvtier.v1.ListBlocksResponse
+	(*GetBlockRequest)(nil),         // 17: kvtier.v1.GetBlockRequest
+	(*GetBlockResponse)(nil),        // 18: kvtier.v1.GetBlockResponse
+	(*BlockInfo)(nil),               // 19: kvtier.v1.BlockInfo
+	(*PageInfo)(nil),                // 20: kvtier.v1.PageInfo
+	(*AttachmentInfo)(nil),          // 21: kvtier.v1.AttachmentInfo
+	(*InitClusterRequest)(nil),      // 22: kvtier.v1.InitClusterRequest
+	(*InitClusterResponse)(nil),     // 23: kvtier.v1.InitClusterResponse
+	(*FinalizeUpgradeRequest)(nil),  // 24: kvtier.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil), // 25: kvtier.v1.FinalizeUpgradeResponse
+	(*RemoveNodeRequest)(nil),       // 26: kvtier.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),      // 27: kvtier.v1.RemoveNodeResponse
+	(*GetHealthRequest)(nil),        // 28: kvtier.v1.GetHealthRequest
+	(*GetHealthResponse)(nil),       // 29: kvtier.v1.GetHealthResponse
+	(*ListNodesRequest)(nil),        // 30: kvtier.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 31: kvtier.v1.ListNodesResponse
+	(*NodeStatus)(nil),              // 32: kvtier.v1.NodeStatus
+	(*NodeTraffic)(nil),             // 33: kvtier.v1.NodeTraffic
+	(*LatencyBucket)(nil),           // 34: kvtier.v1.LatencyBucket
+	(*ModelUsage)(nil),              // 35: kvtier.v1.ModelUsage
+	(*CacheUsage)(nil),              // 36: kvtier.v1.CacheUsage
+	(*WaitTimes)(nil),               // 37: kvtier.v1.WaitTimes
+	(*ExplainRequest)(nil),          // 38: kvtier.v1.ExplainRequest
+	(*ExplainResponse)(nil),         // 39: kvtier.v1.ExplainResponse
+	(*BlockExplanation)(nil),        // 40: kvtier.v1.BlockExplanation
+	(*ListMissesRequest)(nil),       // 41: kvtier.v1.ListMissesRequest
+	(*ListMissesResponse)(nil),      // 42: kvtier.v1.ListMissesResponse
+	(*PromptMiss)(nil),              // 43: kvtier.v1.PromptMiss
+	(*SaveSnapshotRequest)(nil),     // 44: kvtier.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),    // 45: kvtier.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),  // 46: kvtier.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil), // 47: kvtier.v1.RestoreSnapshotResponse
+	(*PlannedStep)(nil),             // 48: kvtier.v1.PlannedStep
+	(*UnplacedData)(nil),            // 49: kvtier.v1.UnplacedData
+	(*PlanProposal)(nil),            // 50: kvtier.v1.PlanProposal
+	(*PlanProgress)(nil),            // 51: kvtier.v1.PlanProgress
+	(*PlanStatus)(nil),              // 52: kvtier.v1.PlanStatus
+	(*DrainNodeRequest)(nil),        // 53: kvtier.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),       // 54: kvtier.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),      // 55: kvtier.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),     // 56: kvtier.v1.UndrainNodeResponse
+	(*PlanRebalanceRequest)(nil),    // 57: kvtier.v1.PlanRebalanceRequest
+	(*PlanRebalanceResponse)(nil),   // 58: kvtier.v1.PlanRebalanceResponse
+	(*ApplyPlanRequest)(nil),        // 59: kvtier.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),       // 60: kvtier.v1.ApplyPlanResponse
+	(*GetPlanRequest)(nil),          // 61: kvtier.v1.GetPlanRequest
+	(*GetPlanResponse)(nil),         // 62: kvtier.v1.GetPlanResponse
+	(*ListPlansRequest)(nil),        // 63: kvtier.v1.ListPlansRequest
+	(*ListPlansResponse)(nil),       // 64: kvtier.v1.ListPlansResponse
+	(*CancelPlanRequest)(nil),       // 65: kvtier.v1.CancelPlanRequest
+	(*CancelPlanResponse)(nil),      // 66: kvtier.v1.CancelPlanResponse
+	(*ListAuditRequest)(nil),        // 67: kvtier.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),       // 68: kvtier.v1.ListAuditResponse
+	(*RecordTraceRequest)(nil),      // 69: kvtier.v1.RecordTraceRequest
+	(*RecordTraceResponse)(nil),     // 70: kvtier.v1.RecordTraceResponse
+	(*TraceCoverage)(nil),           // 71: kvtier.v1.TraceCoverage
+	(*MissedNode)(nil),              // 72: kvtier.v1.MissedNode
+	(*TraceRequest)(nil),            // 73: kvtier.v1.TraceRequest
+	(*TraceSizes)(nil),              // 74: kvtier.v1.TraceSizes
+	(*TraceReply)(nil),              // 75: kvtier.v1.TraceReply
+	(*VerifyClaimsRequest)(nil),     // 76: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 77: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 78: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 79: kvtier.v1.ScrubPagesResponse
+	(*ListNamespacesRequest)(nil),   // 80: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 81: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 82: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 83: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 84: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 85: kvtier.v1.ListTenantsResponse
+	(*EngineURL)(nil),               // 86: kvtier.v1.EngineURL
+	(*TenantStatus)(nil),            // 87: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 88: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 89: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 90: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 91: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 92: kvtier.v1.NodePurgeStatus
+	nil,                             // 93: kvtier.v1.GetStatusResponse.CountersEntry
+	nil,                             // 94: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 95: google.protobuf.Timestamp
+	(Tier)(0),                       // 96: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 97: google.protobuf.Duration
+	(*NamespaceSelector)(nil),       // 98: kvtier.v1.NamespaceSelector
+	(Reason)(0),                     // 99: kvtier.v1.Reason
+	(*PlanStep)(nil),                // 100: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 101: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 102: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 103: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	90,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	88,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
-	8,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
-	11,  // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
-	7,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
-	20,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
-	6,   // 6: kvtier.v1.GetStatusResponse.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	35,  // 7: kvtier.v1.GetStatusResponse.usage:type_name -> kvtier.v1.CacheUsage
-	5,   // 8: kvtier.v1.GetStatusResponse.diagnoses:type_name -> kvtier.v1.Diagnosis
+	95,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	93,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	9,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
+	12,  // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
+	8,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
+	21,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
+	7,   // 6: kvtier.v1.GetStatusResponse.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	36,  // 7: kvtier.v1.GetStatusResponse.usage:type_name -> kvtier.v1.CacheUsage
+	6,   // 8: kvtier.v1.GetStatusResponse.diagnoses:type_name -> kvtier.v1.Diagnosis
 	0,   // 9: kvtier.v1.Diagnosis.cause:type_name -> kvtier.v1.Cause
 	1,   // 10: kvtier.v1.ObjectStoreStatus.access:type_name -> kvtier.v1.ObjectStoreAccess
-	11,  // 11: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	91,  // 12: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
-	13,  // 13: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
-	11,  // 14: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	12,  // 15: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
-	91,  // 16: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	18,  // 17: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
-	18,  // 18: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
-	19,  // 19: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	91,  // 20: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	92,  // 21: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	92,  // 22: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	91,  // 23: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	92,  // 24: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	92,  // 25: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	5,   // 26: kvtier.v1.InitClusterResponse.wrong_addresses:type_name -> kvtier.v1.Diagnosis
-	31,  // 27: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	90,  // 28: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
-	11,  // 29: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	92,  // 30: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
-	32,  // 31: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	6,   // 32: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	5,   // 33: kvtier.v1.NodeStatus.wrong_addresses:type_name -> kvtier.v1.Diagnosis
-	35,  // 34: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
-	34,  // 35: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
-	33,  // 36: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
-	35,  // 37: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	89,  // 38: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
-	36,  // 39: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
-	36,  // 40: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	92,  // 41: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	92,  // 42: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	92,  // 43: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	92,  // 44: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	90,  // 45: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
-	39,  // 46: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	12,  // 11: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
+	96,  // 12: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	14,  // 13: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
+	12,  // 14: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
+	13,  // 15: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
+	96,  // 16: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	19,  // 17: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
+	19,  // 18: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
+	20,  // 19: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
+	96,  // 20: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	97,  // 21: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	97,  // 22: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	96,  // 23: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	97,  // 24: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	97,  // 25: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	6,   // 26: kvtier.v1.InitClusterResponse.wrong_addresses:type_name -> kvtier.v1.Diagnosis
+	32,  // 27: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	95,  // 28: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	12,  // 29: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
+	97,  // 30: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	33,  // 31: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	7,   // 32: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	6,   // 33: kvtier.v1.NodeStatus.wrong_addresses:type_name -> kvtier.v1.Diagnosis
+	36,  // 34: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	35,  // 35: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	34,  // 36: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	36,  // 37: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	94,  // 38: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	37,  // 39: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	37,  // 40: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	97,  // 41: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	97,  // 42: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	97,  // 43: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	97,  // 44: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	95,  // 45: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	40,  // 46: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
 	2,   // 47: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	39,  // 48: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	93,  // 49: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	42,  // 50: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	90,  // 51: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	94,  // 52: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	95,  // 53: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	47,  // 54: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	48,  // 55: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	92,  // 56: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	92,  // 57: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	96,  // 58: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	50,  // 59: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	97,  // 60: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	49,  // 61: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	51,  // 62: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	97,  // 63: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	49,  // 64: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	95,  // 65: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	97,  // 66: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	51,  // 67: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	51,  // 68: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	51,  // 69: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	90,  // 70: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	98,  // 71: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	93,  // 72: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	92,  // 73: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	70,  // 74: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	93,  // 75: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	78,  // 76: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	77,  // 77: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	82,  // 78: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	81,  // 79: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
-	90,  // 80: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
-	77,  // 81: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	93,  // 82: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	87,  // 83: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	3,   // 84: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	9,   // 85: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	14,  // 86: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	16,  // 87: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	29,  // 88: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	21,  // 89: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	25,  // 90: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	23,  // 91: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
-	27,  // 92: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	37,  // 93: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	40,  // 94: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	43,  // 95: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	45,  // 96: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	52,  // 97: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	54,  // 98: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	56,  // 99: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	58,  // 100: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	60,  // 101: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	62,  // 102: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	64,  // 103: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	66,  // 104: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	75,  // 105: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	79,  // 106: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	83,  // 107: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	85,  // 108: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	68,  // 109: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	71,  // 110: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	73,  // 111: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	4,   // 112: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	10,  // 113: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	15,  // 114: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	17,  // 115: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	30,  // 116: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	22,  // 117: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	26,  // 118: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	24,  // 119: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
-	28,  // 120: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	38,  // 121: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	41,  // 122: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	44,  // 123: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	46,  // 124: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	53,  // 125: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	55,  // 126: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	57,  // 127: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	59,  // 128: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	61,  // 129: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	63,  // 130: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	65,  // 131: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	67,  // 132: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	76,  // 133: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	80,  // 134: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	84,  // 135: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	86,  // 136: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	69,  // 137: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	72,  // 138: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	74,  // 139: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	112, // [112:140] is the sub-list for method output_type
-	84,  // [84:112] is the sub-list for method input_type
-	84,  // [84:84] is the sub-list for extension type_name
-	84,  // [84:84] is the sub-list for extension extendee
-	0,   // [0:84] is the sub-list for field type_name
+	40,  // 48: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
+	98,  // 49: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	43,  // 50: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
+	95,  // 51: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	99,  // 52: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	100, // 53: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	48,  // 54: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	49,  // 55: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
+	97,  // 56: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	97,  // 57: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	101, // 58: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	51,  // 59: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	102, // 60: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	50,  // 61: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	52,  // 62: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	102, // 63: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	50,  // 64: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	100, // 65: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	102, // 66: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	52,  // 67: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	52,  // 68: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	52,  // 69: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	95,  // 70: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	103, // 71: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	98,  // 72: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	97,  // 73: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	73,  // 74: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	71,  // 75: kvtier.v1.RecordTraceResponse.coverage:type_name -> kvtier.v1.TraceCoverage
+	72,  // 76: kvtier.v1.TraceCoverage.missed_nodes:type_name -> kvtier.v1.MissedNode
+	74,  // 77: kvtier.v1.TraceRequest.sizes:type_name -> kvtier.v1.TraceSizes
+	3,   // 78: kvtier.v1.TraceRequest.obstacle:type_name -> kvtier.v1.TraceObstacle
+	75,  // 79: kvtier.v1.TraceRequest.replies:type_name -> kvtier.v1.TraceReply
+	98,  // 80: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	83,  // 81: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	82,  // 82: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	87,  // 83: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	86,  // 84: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
+	95,  // 85: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
+	82,  // 86: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	98,  // 87: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	92,  // 88: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	4,   // 89: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	10,  // 90: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	15,  // 91: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	17,  // 92: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	30,  // 93: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	22,  // 94: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	26,  // 95: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	24,  // 96: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
+	28,  // 97: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	38,  // 98: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	41,  // 99: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	44,  // 100: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	46,  // 101: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	53,  // 102: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	55,  // 103: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	57,  // 104: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	59,  // 105: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	61,  // 106: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	63,  // 107: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	65,  // 108: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	67,  // 109: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	80,  // 110: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	84,  // 111: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	88,  // 112: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	90,  // 113: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	69,  // 114: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	76,  // 115: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	78,  // 116: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	5,   // 117: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	11,  // 118: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	16,  // 119: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	18,  // 120: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	31,  // 121: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	23,  // 122: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	27,  // 123: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	25,  // 124: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
+	29,  // 125: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	39,  // 126: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	42,  // 127: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	45,  // 128: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	47,  // 129: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	54,  // 130: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	56,  // 131: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	58,  // 132: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	60,  // 133: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	62,  // 134: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	64,  // 135: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	66,  // 136: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	68,  // 137: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	81,  // 138: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	85,  // 139: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	89,  // 140: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	91,  // 141: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	70,  // 142: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	77,  // 143: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	79,  // 144: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	117, // [117:145] is the sub-list for method output_type
+	89,  // [89:117] is the sub-list for method input_type
+	89,  // [89:89] is the sub-list for extension type_name
+	89,  // [89:89] is the sub-list for extension extendee
+	0,   // [0:89] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -7931,8 +8377,8 @@ func file_kvtier_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   87,
+			NumEnums:      4,
+			NumMessages:   91,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -119,8 +119,8 @@ type AdminServiceClient interface {
 	Purge(ctx context.Context, in *PurgeRequest, opts ...grpc.CallOption) (*PurgeResponse, error)
 	// GetPurgeStatus reports each node's progress in applying purges.
 	GetPurgeStatus(ctx context.Context, in *GetPurgeStatusRequest, opts ...grpc.CallOption) (*GetPurgeStatusResponse, error)
-	// RecordTrace streams the prompts that engines look up on this node, with sequence numbers in place of
-	// hashes and tenants. One recording runs at a time.
+	// RecordTrace streams the requests that engines look up on all nodes, with sequence numbers in place of
+	// hashes, tenants and nodes. One recording runs at a time. A node of release 0.3 records only itself.
 	RecordTrace(ctx context.Context, in *RecordTraceRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordTraceResponse], error)
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
 	// that are still being published are not reported.
@@ -514,8 +514,8 @@ type AdminServiceServer interface {
 	Purge(context.Context, *PurgeRequest) (*PurgeResponse, error)
 	// GetPurgeStatus reports each node's progress in applying purges.
 	GetPurgeStatus(context.Context, *GetPurgeStatusRequest) (*GetPurgeStatusResponse, error)
-	// RecordTrace streams the prompts that engines look up on this node, with sequence numbers in place of
-	// hashes and tenants. One recording runs at a time.
+	// RecordTrace streams the requests that engines look up on all nodes, with sequence numbers in place of
+	// hashes, tenants and nodes. One recording runs at a time. A node of release 0.3 records only itself.
 	RecordTrace(*RecordTraceRequest, grpc.ServerStreamingServer[RecordTraceResponse]) error
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
 	// that are still being published are not reported.

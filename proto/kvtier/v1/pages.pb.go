@@ -100,6 +100,59 @@ func (CpuCopyCause) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{0}
 }
 
+// ResumeData is what a model needs at the end of a prefix, beside the pages of full attention.
+type ResumeData int32
+
+const (
+	// Nothing, or the engine saves it by other rules than those of docs/reference/models.md.
+	ResumeData_RESUME_DATA_UNSPECIFIED ResumeData = 0
+	// The pages of sliding windows.
+	ResumeData_RESUME_DATA_WINDOWS ResumeData = 1
+	// Recurrent states.
+	ResumeData_RESUME_DATA_STATES ResumeData = 2
+)
+
+// Enum value maps for ResumeData.
+var (
+	ResumeData_name = map[int32]string{
+		0: "RESUME_DATA_UNSPECIFIED",
+		1: "RESUME_DATA_WINDOWS",
+		2: "RESUME_DATA_STATES",
+	}
+	ResumeData_value = map[string]int32{
+		"RESUME_DATA_UNSPECIFIED": 0,
+		"RESUME_DATA_WINDOWS":     1,
+		"RESUME_DATA_STATES":      2,
+	}
+)
+
+func (x ResumeData) Enum() *ResumeData {
+	p := new(ResumeData)
+	*p = x
+	return p
+}
+
+func (x ResumeData) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ResumeData) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_pages_proto_enumTypes[1].Descriptor()
+}
+
+func (ResumeData) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_pages_proto_enumTypes[1]
+}
+
+func (x ResumeData) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ResumeData.Descriptor instead.
+func (ResumeData) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{1}
+}
+
 // FetchMode selects which of the requested blocks are returned.
 type FetchMode int32
 
@@ -137,11 +190,11 @@ func (x FetchMode) String() string {
 }
 
 func (FetchMode) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[1].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[2].Descriptor()
 }
 
 func (FetchMode) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[1]
+	return &file_kvtier_v1_pages_proto_enumTypes[2]
 }
 
 func (x FetchMode) Number() protoreflect.EnumNumber {
@@ -150,7 +203,7 @@ func (x FetchMode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FetchMode.Descriptor instead.
 func (FetchMode) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{1}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
 }
 
 // WriteOutcome is what happened to one block of a write.
@@ -239,11 +292,11 @@ func (x WriteOutcome) String() string {
 }
 
 func (WriteOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[2].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[3].Descriptor()
 }
 
 func (WriteOutcome) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[2]
+	return &file_kvtier_v1_pages_proto_enumTypes[3]
 }
 
 func (x WriteOutcome) Number() protoreflect.EnumNumber {
@@ -252,7 +305,7 @@ func (x WriteOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteOutcome.Descriptor instead.
 func (WriteOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
 }
 
 // RetainMode says how Retain treats the retention that a block already has.
@@ -292,11 +345,11 @@ func (x RetainMode) String() string {
 }
 
 func (RetainMode) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[3].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[4].Descriptor()
 }
 
 func (RetainMode) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[3]
+	return &file_kvtier_v1_pages_proto_enumTypes[4]
 }
 
 func (x RetainMode) Number() protoreflect.EnumNumber {
@@ -305,7 +358,7 @@ func (x RetainMode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RetainMode.Descriptor instead.
 func (RetainMode) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{4}
 }
 
 // ItemOutcome is the result of Retain, Demote or Drop for one block.
@@ -357,11 +410,11 @@ func (x ItemOutcome) String() string {
 }
 
 func (ItemOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[4].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[5].Descriptor()
 }
 
 func (ItemOutcome) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[4]
+	return &file_kvtier_v1_pages_proto_enumTypes[5]
 }
 
 func (x ItemOutcome) Number() protoreflect.EnumNumber {
@@ -370,7 +423,7 @@ func (x ItemOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ItemOutcome.Descriptor instead.
 func (ItemOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{4}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
 }
 
 // AttachRequest is a client message on the attachment stream.
@@ -1883,7 +1936,10 @@ type LookupRequest struct {
 	// How the caller will fetch. With SET, stored blocks after the first gap do not count as misses.
 	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
-	Uncounted     bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	Uncounted bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	// What a trace needs to know about the request behind a counted lookup of a prefix. Absent: the engine has
+	// the blocks before first_block, and they are unknown. Release 0.3 ignores this field.
+	Prompt        *Prompt `protobuf:"bytes,7,opt,name=prompt,proto3" json:"prompt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1960,6 +2016,78 @@ func (x *LookupRequest) GetUncounted() bool {
 	return false
 }
 
+func (x *LookupRequest) GetPrompt() *Prompt {
+	if x != nil {
+		return x.Prompt
+	}
+	return nil
+}
+
+// Prompt describes the request behind a lookup. It has no effect on the lookup's result.
+type Prompt struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Hashes of all blocks before first_block, 32 bytes each. Empty: there are none, or they are unknown. In a
+	// LookupReport they may be the whole prompt. Its request then has no block_hashes, and only a trace sees it.
+	PrecedingHashes []byte `protobuf:"bytes,1,opt,name=preceding_hashes,json=precedingHashes,proto3" json:"preceding_hashes,omitempty"`
+	// How many of those blocks the engine has in its own cache. It has found the others in earlier lookups.
+	EngineBlocks uint32 `protobuf:"varint,2,opt,name=engine_blocks,json=engineBlocks,proto3" json:"engine_blocks,omitempty"`
+	// What the engine saves only where a later request can resume.
+	ResumeData    ResumeData `protobuf:"varint,3,opt,name=resume_data,json=resumeData,proto3,enum=kvtier.v1.ResumeData" json:"resume_data,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Prompt) Reset() {
+	*x = Prompt{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Prompt) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Prompt) ProtoMessage() {}
+
+func (x *Prompt) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Prompt.ProtoReflect.Descriptor instead.
+func (*Prompt) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *Prompt) GetPrecedingHashes() []byte {
+	if x != nil {
+		return x.PrecedingHashes
+	}
+	return nil
+}
+
+func (x *Prompt) GetEngineBlocks() uint32 {
+	if x != nil {
+		return x.EngineBlocks
+	}
+	return 0
+}
+
+func (x *Prompt) GetResumeData() ResumeData {
+	if x != nil {
+		return x.ResumeData
+	}
+	return ResumeData_RESUME_DATA_UNSPECIFIED
+}
+
 // LookupResponse is the response of Lookup.
 type LookupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1975,7 +2103,7 @@ type LookupResponse struct {
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1987,7 +2115,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2000,7 +2128,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LookupResponse) GetUsableBlocks() uint32 {
@@ -2035,7 +2163,7 @@ type LookupReports struct {
 
 func (x *LookupReports) Reset() {
 	*x = LookupReports{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2047,7 +2175,7 @@ func (x *LookupReports) String() string {
 func (*LookupReports) ProtoMessage() {}
 
 func (x *LookupReports) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2060,7 +2188,7 @@ func (x *LookupReports) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReports.ProtoReflect.Descriptor instead.
 func (*LookupReports) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LookupReports) GetReports() []*LookupReport {
@@ -2092,7 +2220,7 @@ type LookupReport struct {
 
 func (x *LookupReport) Reset() {
 	*x = LookupReport{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2104,7 +2232,7 @@ func (x *LookupReport) String() string {
 func (*LookupReport) ProtoMessage() {}
 
 func (x *LookupReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2117,7 +2245,7 @@ func (x *LookupReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReport.ProtoReflect.Descriptor instead.
 func (*LookupReport) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LookupReport) GetRequest() *LookupRequest {
@@ -2189,7 +2317,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2201,7 +2329,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2214,7 +2342,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FetchRequest) GetNamespaceId() []byte {
@@ -2322,7 +2450,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2334,7 +2462,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2347,7 +2475,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FetchResponse) GetLeaseId() uint64 {
@@ -2428,7 +2556,7 @@ type MissRange struct {
 
 func (x *MissRange) Reset() {
 	*x = MissRange{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2440,7 +2568,7 @@ func (x *MissRange) String() string {
 func (*MissRange) ProtoMessage() {}
 
 func (x *MissRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2453,7 +2581,7 @@ func (x *MissRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MissRange.ProtoReflect.Descriptor instead.
 func (*MissRange) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MissRange) GetBlock() uint32 {
@@ -2492,7 +2620,7 @@ type ListSlotsRequest struct {
 
 func (x *ListSlotsRequest) Reset() {
 	*x = ListSlotsRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2504,7 +2632,7 @@ func (x *ListSlotsRequest) String() string {
 func (*ListSlotsRequest) ProtoMessage() {}
 
 func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2517,7 +2645,7 @@ func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSlotsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListSlotsRequest) GetAttachment() []byte {
@@ -2552,7 +2680,7 @@ type ListSlotsResponse struct {
 
 func (x *ListSlotsResponse) Reset() {
 	*x = ListSlotsResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2564,7 +2692,7 @@ func (x *ListSlotsResponse) String() string {
 func (*ListSlotsResponse) ProtoMessage() {}
 
 func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2577,7 +2705,7 @@ func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSlotsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListSlotsResponse) GetSlots() []byte {
@@ -2598,7 +2726,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2610,7 +2738,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2623,7 +2751,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReleaseRequest) GetLeaseIds() []uint64 {
@@ -2645,7 +2773,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2657,7 +2785,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2670,7 +2798,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReleaseResponse) GetLost() []uint64 {
@@ -2693,7 +2821,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2705,7 +2833,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2718,7 +2846,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RenewRequest) GetLeaseIds() []uint64 {
@@ -2746,7 +2874,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2758,7 +2886,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2771,7 +2899,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RenewResponse) GetUnknown() []uint64 {
@@ -2828,7 +2956,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2840,7 +2968,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2853,7 +2981,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReserveRequest) GetAttachment() []byte {
@@ -2983,7 +3111,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2995,7 +3123,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3008,7 +3136,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReserveResponse) GetReservation() []byte {
@@ -3080,7 +3208,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3092,7 +3220,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3105,7 +3233,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CommitRequest) GetAttachment() []byte {
@@ -3170,7 +3298,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3182,7 +3310,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3195,7 +3323,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CommitResponse) GetOutcomes() []byte {
@@ -3225,7 +3353,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3237,7 +3365,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3250,7 +3378,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AbortRequest) GetAttachment() []byte {
@@ -3276,7 +3404,7 @@ type AbortResponse struct {
 
 func (x *AbortResponse) Reset() {
 	*x = AbortResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3288,7 +3416,7 @@ func (x *AbortResponse) String() string {
 func (*AbortResponse) ProtoMessage() {}
 
 func (x *AbortResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3301,7 +3429,7 @@ func (x *AbortResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortResponse.ProtoReflect.Descriptor instead.
 func (*AbortResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
 }
 
 // PrefetchRequest is the request for Prefetch.
@@ -3330,7 +3458,7 @@ type PrefetchRequest struct {
 
 func (x *PrefetchRequest) Reset() {
 	*x = PrefetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3342,7 +3470,7 @@ func (x *PrefetchRequest) String() string {
 func (*PrefetchRequest) ProtoMessage() {}
 
 func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3355,7 +3483,7 @@ func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchRequest.ProtoReflect.Descriptor instead.
 func (*PrefetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PrefetchRequest) GetAttachment() []byte {
@@ -3429,7 +3557,7 @@ type PrefetchResponse struct {
 
 func (x *PrefetchResponse) Reset() {
 	*x = PrefetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3441,7 +3569,7 @@ func (x *PrefetchResponse) String() string {
 func (*PrefetchResponse) ProtoMessage() {}
 
 func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3454,7 +3582,7 @@ func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchResponse.ProtoReflect.Descriptor instead.
 func (*PrefetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PrefetchResponse) GetTicket() uint64 {
@@ -3496,7 +3624,7 @@ type PrefetchProgress struct {
 
 func (x *PrefetchProgress) Reset() {
 	*x = PrefetchProgress{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3508,7 +3636,7 @@ func (x *PrefetchProgress) String() string {
 func (*PrefetchProgress) ProtoMessage() {}
 
 func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3521,7 +3649,7 @@ func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchProgress.ProtoReflect.Descriptor instead.
 func (*PrefetchProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PrefetchProgress) GetTicket() uint64 {
@@ -3565,7 +3693,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3577,7 +3705,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3590,7 +3718,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *CancelRequest) GetAttachment() []byte {
@@ -3616,7 +3744,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3628,7 +3756,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3641,7 +3769,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
 }
 
 // Retention is an eviction priority with an optional expiry.
@@ -3662,7 +3790,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3674,7 +3802,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3687,7 +3815,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Retention) GetPriority() uint32 {
@@ -3735,7 +3863,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3747,7 +3875,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3760,7 +3888,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RetainRequest) GetNamespaceId() []byte {
@@ -3802,7 +3930,7 @@ type RetainResponse struct {
 
 func (x *RetainResponse) Reset() {
 	*x = RetainResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3814,7 +3942,7 @@ func (x *RetainResponse) String() string {
 func (*RetainResponse) ProtoMessage() {}
 
 func (x *RetainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3827,7 +3955,7 @@ func (x *RetainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainResponse.ProtoReflect.Descriptor instead.
 func (*RetainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RetainResponse) GetOutcomes() []byte {
@@ -3852,7 +3980,7 @@ type DemoteRequest struct {
 
 func (x *DemoteRequest) Reset() {
 	*x = DemoteRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3864,7 +3992,7 @@ func (x *DemoteRequest) String() string {
 func (*DemoteRequest) ProtoMessage() {}
 
 func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3877,7 +4005,7 @@ func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteRequest.ProtoReflect.Descriptor instead.
 func (*DemoteRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DemoteRequest) GetNamespaceId() []byte {
@@ -3912,7 +4040,7 @@ type DemoteResponse struct {
 
 func (x *DemoteResponse) Reset() {
 	*x = DemoteResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3924,7 +4052,7 @@ func (x *DemoteResponse) String() string {
 func (*DemoteResponse) ProtoMessage() {}
 
 func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3937,7 +4065,7 @@ func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteResponse.ProtoReflect.Descriptor instead.
 func (*DemoteResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DemoteResponse) GetOutcomes() []byte {
@@ -3960,7 +4088,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3972,7 +4100,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3985,7 +4113,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DropRequest) GetNamespaceId() []byte {
@@ -4013,7 +4141,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4025,7 +4153,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4038,7 +4166,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DropResponse) GetOutcomes() []byte {
@@ -4072,7 +4200,7 @@ type GrantRequest struct {
 
 func (x *GrantRequest) Reset() {
 	*x = GrantRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4084,7 +4212,7 @@ func (x *GrantRequest) String() string {
 func (*GrantRequest) ProtoMessage() {}
 
 func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4097,7 +4225,7 @@ func (x *GrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
 func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GrantRequest) GetNamespaceId() []byte {
@@ -4151,7 +4279,7 @@ type GrantResponse struct {
 
 func (x *GrantResponse) Reset() {
 	*x = GrantResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4163,7 +4291,7 @@ func (x *GrantResponse) String() string {
 func (*GrantResponse) ProtoMessage() {}
 
 func (x *GrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4176,7 +4304,7 @@ func (x *GrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantResponse.ProtoReflect.Descriptor instead.
 func (*GrantResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *GrantResponse) GetLifetime() *durationpb.Duration {
@@ -4224,7 +4352,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4236,7 +4364,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4249,7 +4377,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -4317,7 +4445,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4329,7 +4457,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4342,7 +4470,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -4407,7 +4535,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4419,7 +4547,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4432,7 +4560,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -4491,7 +4619,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4503,7 +4631,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4516,7 +4644,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -4577,7 +4705,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4589,7 +4717,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4602,7 +4730,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4677,7 +4805,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4689,7 +4817,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4702,7 +4830,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4786,7 +4914,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4798,7 +4926,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4811,7 +4939,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -4840,7 +4968,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4852,7 +4980,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4865,7 +4993,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -4918,7 +5046,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4930,7 +5058,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4943,7 +5071,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -4978,7 +5106,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4990,7 +5118,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5003,7 +5131,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -5131,7 +5259,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12#\n" +
 	"\rsibling_sizes\x18\x02 \x03(\rR\fsiblingSizes\x12+\n" +
-	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\xd8\x01\n" +
+	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\x83\x02\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5139,7 +5267,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vfirst_block\x18\x04 \x01(\rR\n" +
 	"firstBlock\x12(\n" +
 	"\x04mode\x18\x05 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1c\n" +
-	"\tuncounted\x18\x06 \x01(\bR\tuncounted\"p\n" +
+	"\tuncounted\x18\x06 \x01(\bR\tuncounted\x12)\n" +
+	"\x06prompt\x18\a \x01(\v2\x11.kvtier.v1.PromptR\x06prompt\"\x90\x01\n" +
+	"\x06Prompt\x12)\n" +
+	"\x10preceding_hashes\x18\x01 \x01(\fR\x0fprecedingHashes\x12#\n" +
+	"\rengine_blocks\x18\x02 \x01(\rR\fengineBlocks\x126\n" +
+	"\vresume_data\x18\x03 \x01(\x0e2\x15.kvtier.v1.ResumeDataR\n" +
+	"resumeData\"p\n" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
@@ -5380,7 +5514,12 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x1aCPU_COPY_CAUSE_PAGE_TABLES\x10\x02\x12 \n" +
 	"\x1cCPU_COPY_CAUSE_DEVICE_MEMORY\x10\x03\x12\x19\n" +
 	"\x15CPU_COPY_CAUSE_DRIVER\x10\x04\x12\x1b\n" +
-	"\x17CPU_COPY_CAUSE_DISABLED\x10\x05*R\n" +
+	"\x17CPU_COPY_CAUSE_DISABLED\x10\x05*Z\n" +
+	"\n" +
+	"ResumeData\x12\x1b\n" +
+	"\x17RESUME_DATA_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13RESUME_DATA_WINDOWS\x10\x01\x12\x16\n" +
+	"\x12RESUME_DATA_STATES\x10\x02*R\n" +
 	"\tFetchMode\x12\x1a\n" +
 	"\x16FETCH_MODE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11FETCH_MODE_PREFIX\x10\x01\x12\x12\n" +
@@ -5446,183 +5585,187 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_pages_proto_rawDescData
 }
 
-var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(CpuCopyCause)(0),                 // 0: kvtier.v1.CpuCopyCause
-	(FetchMode)(0),                    // 1: kvtier.v1.FetchMode
-	(WriteOutcome)(0),                 // 2: kvtier.v1.WriteOutcome
-	(RetainMode)(0),                   // 3: kvtier.v1.RetainMode
-	(ItemOutcome)(0),                  // 4: kvtier.v1.ItemOutcome
-	(*AttachRequest)(nil),             // 5: kvtier.v1.AttachRequest
-	(*PrivateHashes)(nil),             // 6: kvtier.v1.PrivateHashes
-	(*AuditFailure)(nil),              // 7: kvtier.v1.AuditFailure
-	(*CpuCopies)(nil),                 // 8: kvtier.v1.CpuCopies
-	(*Hello)(nil),                     // 9: kvtier.v1.Hello
-	(*Fence)(nil),                     // 10: kvtier.v1.Fence
-	(*AttachResponse)(nil),            // 11: kvtier.v1.AttachResponse
-	(*Welcome)(nil),                   // 12: kvtier.v1.Welcome
-	(*Purged)(nil),                    // 13: kvtier.v1.Purged
-	(*Arena)(nil),                     // 14: kvtier.v1.Arena
-	(*Revocation)(nil),                // 15: kvtier.v1.Revocation
-	(*Revoked)(nil),                   // 16: kvtier.v1.Revoked
-	(*Stopping)(nil),                  // 17: kvtier.v1.Stopping
-	(*PingRequest)(nil),               // 18: kvtier.v1.PingRequest
-	(*PingResponse)(nil),              // 19: kvtier.v1.PingResponse
-	(*RegisterNamespaceRequest)(nil),  // 20: kvtier.v1.RegisterNamespaceRequest
-	(*RegisterNamespaceResponse)(nil), // 21: kvtier.v1.RegisterNamespaceResponse
-	(*LookupRequest)(nil),             // 22: kvtier.v1.LookupRequest
-	(*LookupResponse)(nil),            // 23: kvtier.v1.LookupResponse
-	(*LookupReports)(nil),             // 24: kvtier.v1.LookupReports
-	(*LookupReport)(nil),              // 25: kvtier.v1.LookupReport
-	(*FetchRequest)(nil),              // 26: kvtier.v1.FetchRequest
-	(*FetchResponse)(nil),             // 27: kvtier.v1.FetchResponse
-	(*MissRange)(nil),                 // 28: kvtier.v1.MissRange
-	(*ListSlotsRequest)(nil),          // 29: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 30: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 31: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 32: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 33: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 34: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 35: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 36: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 37: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 38: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 39: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 40: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 41: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 42: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 43: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 44: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 45: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 46: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 47: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 48: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 49: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 50: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 51: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 52: kvtier.v1.DropResponse
-	(*GrantRequest)(nil),              // 53: kvtier.v1.GrantRequest
-	(*GrantResponse)(nil),             // 54: kvtier.v1.GrantResponse
-	(*ReadPagesRequest)(nil),          // 55: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 56: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 57: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 58: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 59: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 60: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 61: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 62: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 63: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 64: kvtier.v1.RegisterRegionResponse
-	(*EngineInstance)(nil),            // 65: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 66: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 67: google.protobuf.Duration
-	(Tier)(0),                         // 68: kvtier.v1.Tier
-	(*Layout)(nil),                    // 69: kvtier.v1.Layout
-	(Reason)(0),                       // 70: kvtier.v1.Reason
+	(ResumeData)(0),                   // 1: kvtier.v1.ResumeData
+	(FetchMode)(0),                    // 2: kvtier.v1.FetchMode
+	(WriteOutcome)(0),                 // 3: kvtier.v1.WriteOutcome
+	(RetainMode)(0),                   // 4: kvtier.v1.RetainMode
+	(ItemOutcome)(0),                  // 5: kvtier.v1.ItemOutcome
+	(*AttachRequest)(nil),             // 6: kvtier.v1.AttachRequest
+	(*PrivateHashes)(nil),             // 7: kvtier.v1.PrivateHashes
+	(*AuditFailure)(nil),              // 8: kvtier.v1.AuditFailure
+	(*CpuCopies)(nil),                 // 9: kvtier.v1.CpuCopies
+	(*Hello)(nil),                     // 10: kvtier.v1.Hello
+	(*Fence)(nil),                     // 11: kvtier.v1.Fence
+	(*AttachResponse)(nil),            // 12: kvtier.v1.AttachResponse
+	(*Welcome)(nil),                   // 13: kvtier.v1.Welcome
+	(*Purged)(nil),                    // 14: kvtier.v1.Purged
+	(*Arena)(nil),                     // 15: kvtier.v1.Arena
+	(*Revocation)(nil),                // 16: kvtier.v1.Revocation
+	(*Revoked)(nil),                   // 17: kvtier.v1.Revoked
+	(*Stopping)(nil),                  // 18: kvtier.v1.Stopping
+	(*PingRequest)(nil),               // 19: kvtier.v1.PingRequest
+	(*PingResponse)(nil),              // 20: kvtier.v1.PingResponse
+	(*RegisterNamespaceRequest)(nil),  // 21: kvtier.v1.RegisterNamespaceRequest
+	(*RegisterNamespaceResponse)(nil), // 22: kvtier.v1.RegisterNamespaceResponse
+	(*LookupRequest)(nil),             // 23: kvtier.v1.LookupRequest
+	(*Prompt)(nil),                    // 24: kvtier.v1.Prompt
+	(*LookupResponse)(nil),            // 25: kvtier.v1.LookupResponse
+	(*LookupReports)(nil),             // 26: kvtier.v1.LookupReports
+	(*LookupReport)(nil),              // 27: kvtier.v1.LookupReport
+	(*FetchRequest)(nil),              // 28: kvtier.v1.FetchRequest
+	(*FetchResponse)(nil),             // 29: kvtier.v1.FetchResponse
+	(*MissRange)(nil),                 // 30: kvtier.v1.MissRange
+	(*ListSlotsRequest)(nil),          // 31: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 32: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 33: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 34: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 35: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 36: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 37: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 38: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 39: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 40: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 41: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 42: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 43: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 44: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 45: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 46: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 47: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 48: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 49: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 50: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 51: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 52: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 53: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 54: kvtier.v1.DropResponse
+	(*GrantRequest)(nil),              // 55: kvtier.v1.GrantRequest
+	(*GrantResponse)(nil),             // 56: kvtier.v1.GrantResponse
+	(*ReadPagesRequest)(nil),          // 57: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 58: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 59: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 60: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 61: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 62: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 63: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 64: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 65: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 66: kvtier.v1.RegisterRegionResponse
+	(*EngineInstance)(nil),            // 67: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 68: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 69: google.protobuf.Duration
+	(Tier)(0),                         // 70: kvtier.v1.Tier
+	(*Layout)(nil),                    // 71: kvtier.v1.Layout
+	(Reason)(0),                       // 72: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
-	9,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
-	26, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	31, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	33, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
-	16, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	39, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	24, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
-	6,  // 7: kvtier.v1.AttachRequest.private_hashes:type_name -> kvtier.v1.PrivateHashes
-	7,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
-	8,  // 9: kvtier.v1.AttachRequest.cpu_copies:type_name -> kvtier.v1.CpuCopies
+	10, // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
+	28, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
+	33, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	35, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	17, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
+	41, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	26, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
+	7,  // 7: kvtier.v1.AttachRequest.private_hashes:type_name -> kvtier.v1.PrivateHashes
+	8,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
+	9,  // 9: kvtier.v1.AttachRequest.cpu_copies:type_name -> kvtier.v1.CpuCopies
 	0,  // 10: kvtier.v1.CpuCopies.cause:type_name -> kvtier.v1.CpuCopyCause
-	65, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	12, // 12: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	27, // 13: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	32, // 14: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	34, // 15: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	66, // 16: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	15, // 17: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	43, // 18: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	17, // 19: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	40, // 20: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	13, // 21: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
-	14, // 22: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	67, // 23: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	68, // 24: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	67, // 25: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	69, // 26: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	1,  // 27: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	25, // 28: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
-	22, // 29: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
-	1,  // 30: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	68, // 31: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	67, // 32: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	67, // 33: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	28, // 34: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	67, // 35: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	70, // 36: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	67, // 37: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	67, // 38: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	67, // 39: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	67, // 40: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	46, // 41: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	10, // 42: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	35, // 43: kvtier.v1.CommitRequest.next:type_name -> kvtier.v1.ReserveRequest
-	36, // 44: kvtier.v1.CommitResponse.next:type_name -> kvtier.v1.ReserveResponse
-	68, // 45: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	67, // 46: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	70, // 47: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	67, // 48: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	46, // 49: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	3,  // 50: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
-	68, // 51: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	67, // 52: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
-	67, // 53: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
-	1,  // 54: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	57, // 55: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	58, // 56: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	28, // 57: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	60, // 58: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	58, // 59: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	46, // 60: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	63, // 61: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	5,  // 62: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	18, // 63: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	20, // 64: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	22, // 65: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	29, // 66: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	35, // 67: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	37, // 68: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	39, // 69: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	41, // 70: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	44, // 71: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	47, // 72: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	49, // 73: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	51, // 74: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	53, // 75: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
-	55, // 76: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	59, // 77: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	62, // 78: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	11, // 79: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	19, // 80: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	21, // 81: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	23, // 82: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	30, // 83: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	36, // 84: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	38, // 85: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	40, // 86: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	42, // 87: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	45, // 88: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	48, // 89: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	50, // 90: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	52, // 91: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	54, // 92: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
-	56, // 93: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	61, // 94: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	64, // 95: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	79, // [79:96] is the sub-list for method output_type
-	62, // [62:79] is the sub-list for method input_type
-	62, // [62:62] is the sub-list for extension type_name
-	62, // [62:62] is the sub-list for extension extendee
-	0,  // [0:62] is the sub-list for field type_name
+	67, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	13, // 12: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	29, // 13: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	34, // 14: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	36, // 15: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	68, // 16: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	16, // 17: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	45, // 18: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	18, // 19: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	42, // 20: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	14, // 21: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
+	15, // 22: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	69, // 23: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	70, // 24: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	69, // 25: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	71, // 26: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	2,  // 27: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	24, // 28: kvtier.v1.LookupRequest.prompt:type_name -> kvtier.v1.Prompt
+	1,  // 29: kvtier.v1.Prompt.resume_data:type_name -> kvtier.v1.ResumeData
+	27, // 30: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
+	23, // 31: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
+	2,  // 32: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	70, // 33: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	69, // 34: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	69, // 35: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	30, // 36: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	69, // 37: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	72, // 38: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	69, // 39: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	69, // 40: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	69, // 41: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	69, // 42: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	48, // 43: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	11, // 44: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	37, // 45: kvtier.v1.CommitRequest.next:type_name -> kvtier.v1.ReserveRequest
+	38, // 46: kvtier.v1.CommitResponse.next:type_name -> kvtier.v1.ReserveResponse
+	70, // 47: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	69, // 48: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	72, // 49: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	69, // 50: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	48, // 51: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	4,  // 52: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
+	70, // 53: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	69, // 54: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
+	69, // 55: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
+	2,  // 56: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	59, // 57: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	60, // 58: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	30, // 59: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	62, // 60: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	60, // 61: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	48, // 62: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	65, // 63: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	6,  // 64: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	19, // 65: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	21, // 66: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	23, // 67: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	31, // 68: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	37, // 69: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	39, // 70: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	41, // 71: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	43, // 72: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	46, // 73: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	49, // 74: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	51, // 75: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	53, // 76: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	55, // 77: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
+	57, // 78: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	61, // 79: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	64, // 80: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	12, // 81: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	20, // 82: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	22, // 83: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	25, // 84: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	32, // 85: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	38, // 86: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	40, // 87: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	42, // 88: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	44, // 89: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	47, // 90: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	50, // 91: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	52, // 92: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	54, // 93: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	56, // 94: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
+	58, // 95: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	63, // 96: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	66, // 97: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	81, // [81:98] is the sub-list for method output_type
+	64, // [64:81] is the sub-list for method input_type
+	64, // [64:64] is the sub-list for extension type_name
+	64, // [64:64] is the sub-list for extension extendee
+	0,  // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5655,23 +5798,23 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Abort)(nil),
 		(*AttachResponse_Purged)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[30].OneofWrappers = []any{}
-	file_kvtier_v1_pages_proto_msgTypes[51].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[31].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[52].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[54].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[55].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[55].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[56].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
-			NumEnums:      5,
-			NumMessages:   60,
+			NumEnums:      6,
+			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

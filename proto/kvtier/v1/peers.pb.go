@@ -3558,6 +3558,261 @@ func (x *GetGrantTotalsResponse) GetTokensByTenant() map[string]int64 {
 	return nil
 }
 
+// PollTraceRequest is the request of PeerService.PollTrace.
+type PollTraceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The recording's random key, 32 bytes. Nodes keep it only in memory, and never pass it to a client.
+	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// Only these namespaces.
+	Selector *NamespaceSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
+	// From the latest response that the caller has received. 0: there was none.
+	Stream uint64 `protobuf:"fixed64,3,opt,name=stream,proto3" json:"stream,omitempty"`
+	// Bytes of that stream that the caller has received. The receiver may discard them.
+	Offset uint64 `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"`
+	// End the recording on the receiver, and return nothing.
+	Stop          bool `protobuf:"varint,5,opt,name=stop,proto3" json:"stop,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PollTraceRequest) Reset() {
+	*x = PollTraceRequest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PollTraceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PollTraceRequest) ProtoMessage() {}
+
+func (x *PollTraceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PollTraceRequest.ProtoReflect.Descriptor instead.
+func (*PollTraceRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *PollTraceRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *PollTraceRequest) GetSelector() *NamespaceSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *PollTraceRequest) GetStream() uint64 {
+	if x != nil {
+		return x.Stream
+	}
+	return 0
+}
+
+func (x *PollTraceRequest) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *PollTraceRequest) GetStop() bool {
+	if x != nil {
+		return x.Stop
+	}
+	return false
+}
+
+// PollTraceResponse is the response of PeerService.PollTrace.
+type PollTraceResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Random number of the receiver's stream. Another one means that it has begun anew, and that data is its start.
+	Stream uint64 `protobuf:"fixed64,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// The stream from the offset on: TraceCall messages, each after its length as a varint. It may end inside one.
+	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
+	// The stream has further bytes already.
+	More bool `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	// Time since the stream began.
+	Elapsed *durationpb.Duration `protobuf:"bytes,4,opt,name=elapsed,proto3" json:"elapsed,omitempty"`
+	// As in RecordTraceResponse and TraceCoverage, since the stream began.
+	DroppedCalls uint64 `protobuf:"varint,5,opt,name=dropped_calls,json=droppedCalls,proto3" json:"dropped_calls,omitempty"`
+	// Likewise.
+	SetLookups uint64 `protobuf:"varint,6,opt,name=set_lookups,json=setLookups,proto3" json:"set_lookups,omitempty"`
+	// Likewise.
+	DroppedSaves  uint64 `protobuf:"varint,7,opt,name=dropped_saves,json=droppedSaves,proto3" json:"dropped_saves,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PollTraceResponse) Reset() {
+	*x = PollTraceResponse{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PollTraceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PollTraceResponse) ProtoMessage() {}
+
+func (x *PollTraceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PollTraceResponse.ProtoReflect.Descriptor instead.
+func (*PollTraceResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *PollTraceResponse) GetStream() uint64 {
+	if x != nil {
+		return x.Stream
+	}
+	return 0
+}
+
+func (x *PollTraceResponse) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *PollTraceResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+func (x *PollTraceResponse) GetElapsed() *durationpb.Duration {
+	if x != nil {
+		return x.Elapsed
+	}
+	return nil
+}
+
+func (x *PollTraceResponse) GetDroppedCalls() uint64 {
+	if x != nil {
+		return x.DroppedCalls
+	}
+	return 0
+}
+
+func (x *PollTraceResponse) GetSetLookups() uint64 {
+	if x != nil {
+		return x.SetLookups
+	}
+	return 0
+}
+
+func (x *PollTraceResponse) GetDroppedSaves() uint64 {
+	if x != nil {
+		return x.DroppedSaves
+	}
+	return 0
+}
+
+// TraceCall is a request or a save on one node. Its digests depend on the recording's key and the tenant.
+type TraceCall struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Time since the stream began.
+	At *durationpb.Duration `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
+	// Digests of consecutive blocks. For a save, they are those that end a span, after that of their parent.
+	Blocks []uint64 `protobuf:"fixed64,2,rep,packed,name=blocks,proto3" json:"blocks,omitempty"`
+	// Digest of the tenant.
+	Tenant uint64 `protobuf:"fixed64,3,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// The request, without its time and sequence numbers. Absent: the call is a save.
+	Request       *TraceRequest `protobuf:"bytes,4,opt,name=request,proto3" json:"request,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TraceCall) Reset() {
+	*x = TraceCall{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TraceCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TraceCall) ProtoMessage() {}
+
+func (x *TraceCall) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TraceCall.ProtoReflect.Descriptor instead.
+func (*TraceCall) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *TraceCall) GetAt() *durationpb.Duration {
+	if x != nil {
+		return x.At
+	}
+	return nil
+}
+
+func (x *TraceCall) GetBlocks() []uint64 {
+	if x != nil {
+		return x.Blocks
+	}
+	return nil
+}
+
+func (x *TraceCall) GetTenant() uint64 {
+	if x != nil {
+		return x.Tenant
+	}
+	return 0
+}
+
+func (x *TraceCall) GetRequest() *TraceRequest {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
 var File_kvtier_v1_peers_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_peers_proto_rawDesc = "" +
@@ -3797,13 +4052,33 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x10tokens_by_tenant\x18\x01 \x03(\v25.kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntryR\x0etokensByTenant\x1aA\n" +
 	"\x13TokensByTenantEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01*\x90\x01\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xa2\x01\n" +
+	"\x10PollTraceRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x128\n" +
+	"\bselector\x18\x02 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x16\n" +
+	"\x06stream\x18\x03 \x01(\x06R\x06stream\x12\x16\n" +
+	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x12\n" +
+	"\x04stop\x18\x05 \x01(\bR\x04stop\"\xf3\x01\n" +
+	"\x11PollTraceResponse\x12\x16\n" +
+	"\x06stream\x18\x01 \x01(\x06R\x06stream\x12\x12\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\x12\x12\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\x123\n" +
+	"\aelapsed\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\aelapsed\x12#\n" +
+	"\rdropped_calls\x18\x05 \x01(\x04R\fdroppedCalls\x12\x1f\n" +
+	"\vset_lookups\x18\x06 \x01(\x04R\n" +
+	"setLookups\x12#\n" +
+	"\rdropped_saves\x18\a \x01(\x04R\fdroppedSaves\"\x99\x01\n" +
+	"\tTraceCall\x12)\n" +
+	"\x02at\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x02at\x12\x16\n" +
+	"\x06blocks\x18\x02 \x03(\x06R\x06blocks\x12\x16\n" +
+	"\x06tenant\x18\x03 \x01(\x06R\x06tenant\x121\n" +
+	"\arequest\x18\x04 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest*\x90\x01\n" +
 	"\vCopyPurpose\x12\x1c\n" +
 	"\x18COPY_PURPOSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16COPY_PURPOSE_MIGRATION\x10\x01\x12\x16\n" +
 	"\x12COPY_PURPOSE_DRAIN\x10\x02\x12\x16\n" +
 	"\x12COPY_PURPOSE_SPILL\x10\x03\x12\x17\n" +
-	"\x13COPY_PURPOSE_MIRROR\x10\x042\xa5\x16\n" +
+	"\x13COPY_PURPOSE_MIRROR\x10\x042\xed\x16\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -3834,7 +4109,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x13ListLocalNamespaces\x12 .kvtier.v1.ListNamespacesRequest\x1a!.kvtier.v1.ListNamespacesResponse\x12Q\n" +
 	"\x10ListLocalTenants\x12\x1d.kvtier.v1.ListTenantsRequest\x1a\x1e.kvtier.v1.ListTenantsResponse\x12[\n" +
 	"\x10ListLocalEngines\x12\".kvtier.v1.ListLocalEnginesRequest\x1a#.kvtier.v1.ListLocalEnginesResponse\x12N\n" +
-	"\x0fListLocalMisses\x12\x1c.kvtier.v1.ListMissesRequest\x1a\x1d.kvtier.v1.ListMissesResponse\x12U\n" +
+	"\x0fListLocalMisses\x12\x1c.kvtier.v1.ListMissesRequest\x1a\x1d.kvtier.v1.ListMissesResponse\x12F\n" +
+	"\tPollTrace\x12\x1b.kvtier.v1.PollTraceRequest\x1a\x1c.kvtier.v1.PollTraceResponse\x12U\n" +
 	"\x0eGetLocalPurges\x12 .kvtier.v1.GetLocalPurgesRequest\x1a!.kvtier.v1.GetLocalPurgesResponse\x12L\n" +
 	"\vReservePack\x12\x1d.kvtier.v1.ReservePackRequest\x1a\x1e.kvtier.v1.ReservePackResponse\x12O\n" +
 	"\fVerifyClaims\x12\x1e.kvtier.v1.VerifyClaimsRequest\x1a\x1f.kvtier.v1.VerifyClaimsResponse\x12I\n" +
@@ -3856,7 +4132,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(CopyPurpose)(0),                   // 0: kvtier.v1.CopyPurpose
 	(*ProposeRequest)(nil),             // 1: kvtier.v1.ProposeRequest
@@ -3913,140 +4189,151 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ReservePackResponse)(nil),        // 52: kvtier.v1.ReservePackResponse
 	(*GetGrantTotalsRequest)(nil),      // 53: kvtier.v1.GetGrantTotalsRequest
 	(*GetGrantTotalsResponse)(nil),     // 54: kvtier.v1.GetGrantTotalsResponse
-	nil,                                // 55: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	(Tier)(0),                          // 56: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 57: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 58: kvtier.v1.SessionRecord
-	(*LeftBlocks)(nil),                 // 59: kvtier.v1.LeftBlocks
-	(*EngineInstance)(nil),             // 60: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 61: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 62: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 63: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 64: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 65: google.protobuf.Duration
-	(*GetSessionRequest)(nil),          // 66: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 67: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 68: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 69: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 70: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 71: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 72: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 73: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 74: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 75: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 76: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 77: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 78: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 79: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 80: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 81: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 82: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 83: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 84: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 85: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 86: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 87: kvtier.v1.ScrubPagesResponse
+	(*PollTraceRequest)(nil),           // 55: kvtier.v1.PollTraceRequest
+	(*PollTraceResponse)(nil),          // 56: kvtier.v1.PollTraceResponse
+	(*TraceCall)(nil),                  // 57: kvtier.v1.TraceCall
+	nil,                                // 58: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	(Tier)(0),                          // 59: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 60: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 61: kvtier.v1.SessionRecord
+	(*LeftBlocks)(nil),                 // 62: kvtier.v1.LeftBlocks
+	(*EngineInstance)(nil),             // 63: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 64: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 65: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 66: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 67: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 68: google.protobuf.Duration
+	(*NamespaceSelector)(nil),          // 69: kvtier.v1.NamespaceSelector
+	(*TraceRequest)(nil),               // 70: kvtier.v1.TraceRequest
+	(*GetSessionRequest)(nil),          // 71: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 72: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 73: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 74: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 75: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 76: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 77: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 78: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 79: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 80: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 81: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 82: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 83: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 84: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 85: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 86: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 87: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 88: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 89: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 90: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 91: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 92: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	6,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	56, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	56, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	56, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	59, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	59, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	59, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	0,  // 4: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
 	16, // 5: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
 	14, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
 	16, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
 	16, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	57, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	58, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	60, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	61, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
 	43, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
 	45, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
 	44, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
 	46, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
 	46, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	59, // 16: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
-	60, // 17: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	62, // 16: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
+	63, // 17: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
 	40, // 18: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
-	61, // 19: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	62, // 20: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	56, // 21: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	63, // 22: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	64, // 23: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	65, // 24: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	55, // 25: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	1,  // 26: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 27: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	7,  // 28: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	9,  // 29: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	11, // 30: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	13, // 31: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	17, // 32: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	53, // 33: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
-	19, // 34: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	21, // 35: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	23, // 36: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	25, // 37: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	27, // 38: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	66, // 39: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	67, // 40: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	49, // 41: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	68, // 42: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	69, // 43: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	29, // 44: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	30, // 45: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	32, // 46: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	34, // 47: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	70, // 48: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	35, // 49: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	71, // 50: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	72, // 51: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	38, // 52: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	73, // 53: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	47, // 54: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	51, // 55: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	74, // 56: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	75, // 57: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	36, // 58: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	41, // 59: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 60: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 61: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	8,  // 62: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	10, // 63: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	12, // 64: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	15, // 65: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	18, // 66: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	54, // 67: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
-	20, // 68: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	22, // 69: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	24, // 70: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	26, // 71: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	28, // 72: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	76, // 73: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	77, // 74: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	50, // 75: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	78, // 76: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	79, // 77: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	62, // 78: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	31, // 79: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	33, // 80: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	80, // 81: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	81, // 82: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	82, // 83: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	83, // 84: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	84, // 85: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	39, // 86: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	85, // 87: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	48, // 88: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	52, // 89: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	86, // 90: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	87, // 91: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	37, // 92: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	42, // 93: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	60, // [60:94] is the sub-list for method output_type
-	26, // [26:60] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	64, // 19: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	65, // 20: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	59, // 21: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	66, // 22: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	67, // 23: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	68, // 24: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	58, // 25: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	69, // 26: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	68, // 27: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
+	68, // 28: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
+	70, // 29: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
+	1,  // 30: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 31: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	7,  // 32: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	9,  // 33: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	11, // 34: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	13, // 35: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	17, // 36: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	53, // 37: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
+	19, // 38: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	21, // 39: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	23, // 40: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	25, // 41: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	27, // 42: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	71, // 43: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	72, // 44: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	49, // 45: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	73, // 46: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	74, // 47: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	29, // 48: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	30, // 49: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	32, // 50: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	34, // 51: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	75, // 52: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	35, // 53: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	76, // 54: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	77, // 55: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	38, // 56: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	78, // 57: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	55, // 58: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
+	47, // 59: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	51, // 60: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	79, // 61: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	80, // 62: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	36, // 63: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	41, // 64: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 65: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 66: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	8,  // 67: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	10, // 68: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	12, // 69: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	15, // 70: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	18, // 71: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	54, // 72: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
+	20, // 73: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	22, // 74: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	24, // 75: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	26, // 76: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	28, // 77: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	81, // 78: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	82, // 79: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	50, // 80: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	83, // 81: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	84, // 82: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	65, // 83: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	31, // 84: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	33, // 85: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	85, // 86: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	86, // 87: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	87, // 88: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	88, // 89: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	89, // 90: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	39, // 91: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	90, // 92: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	56, // 93: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
+	48, // 94: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	52, // 95: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	91, // 96: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	92, // 97: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	37, // 98: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	42, // 99: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	65, // [65:100] is the sub-list for method output_type
+	30, // [30:65] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -4065,7 +4352,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   55,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -50,6 +50,7 @@ const (
 	PeerService_ListLocalTenants_FullMethodName    = "/kvtier.v1.PeerService/ListLocalTenants"
 	PeerService_ListLocalEngines_FullMethodName    = "/kvtier.v1.PeerService/ListLocalEngines"
 	PeerService_ListLocalMisses_FullMethodName     = "/kvtier.v1.PeerService/ListLocalMisses"
+	PeerService_PollTrace_FullMethodName           = "/kvtier.v1.PeerService/PollTrace"
 	PeerService_GetLocalPurges_FullMethodName      = "/kvtier.v1.PeerService/GetLocalPurges"
 	PeerService_ReservePack_FullMethodName         = "/kvtier.v1.PeerService/ReservePack"
 	PeerService_VerifyClaims_FullMethodName        = "/kvtier.v1.PeerService/VerifyClaims"
@@ -125,6 +126,9 @@ type PeerServiceClient interface {
 	ListLocalEngines(ctx context.Context, in *ListLocalEnginesRequest, opts ...grpc.CallOption) (*ListLocalEnginesResponse, error)
 	// ListLocalMisses returns the receiver's own recent misses.
 	ListLocalMisses(ctx context.Context, in *ListMissesRequest, opts ...grpc.CallOption) (*ListMissesResponse, error)
+	// PollTrace returns the receiver's own calls for a recording that the caller runs. The receiver records from
+	// the first poll until the last, or until the polls cease. It fails with UNAVAILABLE during another recording.
+	PollTrace(ctx context.Context, in *PollTraceRequest, opts ...grpc.CallOption) (*PollTraceResponse, error)
 	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
 	GetLocalPurges(ctx context.Context, in *GetLocalPurgesRequest, opts ...grpc.CallOption) (*GetLocalPurgesResponse, error)
 	// ReservePack asks the leader for room in the object store, and tells it which packs are in use.
@@ -427,6 +431,16 @@ func (c *peerServiceClient) ListLocalMisses(ctx context.Context, in *ListMissesR
 	return out, nil
 }
 
+func (c *peerServiceClient) PollTrace(ctx context.Context, in *PollTraceRequest, opts ...grpc.CallOption) (*PollTraceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PollTraceResponse)
+	err := c.cc.Invoke(ctx, PeerService_PollTrace_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerServiceClient) GetLocalPurges(ctx context.Context, in *GetLocalPurgesRequest, opts ...grpc.CallOption) (*GetLocalPurgesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetLocalPurgesResponse)
@@ -554,6 +568,9 @@ type PeerServiceServer interface {
 	ListLocalEngines(context.Context, *ListLocalEnginesRequest) (*ListLocalEnginesResponse, error)
 	// ListLocalMisses returns the receiver's own recent misses.
 	ListLocalMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error)
+	// PollTrace returns the receiver's own calls for a recording that the caller runs. The receiver records from
+	// the first poll until the last, or until the polls cease. It fails with UNAVAILABLE during another recording.
+	PollTrace(context.Context, *PollTraceRequest) (*PollTraceResponse, error)
 	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
 	GetLocalPurges(context.Context, *GetLocalPurgesRequest) (*GetLocalPurgesResponse, error)
 	// ReservePack asks the leader for room in the object store, and tells it which packs are in use.
@@ -659,6 +676,9 @@ func (UnimplementedPeerServiceServer) ListLocalEngines(context.Context, *ListLoc
 }
 func (UnimplementedPeerServiceServer) ListLocalMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListLocalMisses not implemented")
+}
+func (UnimplementedPeerServiceServer) PollTrace(context.Context, *PollTraceRequest) (*PollTraceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PollTrace not implemented")
 }
 func (UnimplementedPeerServiceServer) GetLocalPurges(context.Context, *GetLocalPurgesRequest) (*GetLocalPurgesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetLocalPurges not implemented")
@@ -1203,6 +1223,24 @@ func _PeerService_ListLocalMisses_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PeerService_PollTrace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PollTraceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).PollTrace(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_PollTrace_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).PollTrace(ctx, req.(*PollTraceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PeerService_GetLocalPurges_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetLocalPurgesRequest)
 	if err := dec(in); err != nil {
@@ -1429,6 +1467,10 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListLocalMisses",
 			Handler:    _PeerService_ListLocalMisses_Handler,
+		},
+		{
+			MethodName: "PollTrace",
+			Handler:    _PeerService_PollTrace_Handler,
 		},
 		{
 			MethodName: "GetLocalPurges",

@@ -23,6 +23,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/node/purge"
+	"github.com/kvtier/kvtier/server/node/tracerecord"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 	"github.com/kvtier/kvtier/tier"
@@ -43,6 +44,7 @@ type Service struct {
 	Monitor     *metrics.Monitor
 	EngineURLs  func() []*kvtierv1.EngineURL // those registered at this node over HTTP
 	Purges      *purge.Manager
+	Tap         *tracerecord.Tap
 
 	// These are nil on a standalone node.
 	Cluster  *cluster.Ref

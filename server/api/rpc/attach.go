@@ -300,6 +300,7 @@ func (s *attachStream) serveFetch(requestID uint64, m *kvtierv1.FetchRequest) er
 			timer.end(err)
 			return s.sendError(requestID, err)
 		case done:
+			s.observeFetch(&reader.fetch, &reply.fetch)
 			err := s.sendLease(reply.envelope(requestID))
 			timer.end(err)
 			return err
@@ -345,7 +346,15 @@ func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) err
 	if err := s.att.Fetch(ctx, &r, &reply.fetch); err != nil {
 		return fail(err)
 	}
+	s.observeFetch(&r, &reply.fetch)
 	return s.sendLease(reply.envelope(requestID))
+}
+
+// observeFetch passes a fetch that has succeeded to a running trace.
+func (s *attachStream) observeFetch(r *attach.FetchRequest, resp *kvtierv1.FetchResponse) {
+	if !s.att.ReadsSameBlocksAsRankZero() {
+		s.pages.Tap.ObserveFetch(&r.FetchRequest, int(resp.GetUsableBlocks()))
+	}
 }
 
 // serveRelease ends leases.

@@ -97,6 +97,10 @@ func (p *pagesService) newBlockWriter(
 	if w.releaseStaging, err = p.Attachments.ChargeStaging(caller.Tenant, w.blockBytes); err != nil {
 		return nil, fmt.Errorf("allocate receive buffer: %w", err)
 	}
+
+	p.Tap.ObserveSave(&tier.ReserveRequest{
+		Namespace: w.namespace, Hashes: w.hashes, FirstBlock: w.firstBlock, Parent: w.parent, Parts: w.parts,
+	})
 	return w, nil
 }
 

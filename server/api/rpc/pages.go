@@ -148,6 +148,7 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 	if err != nil {
 		return nil, err
 	}
+	p.Tap.ObserveLookup(&req, m.GetPrompt(), res.UsableBlocks)
 
 	return &kvtierv1.LookupResponse{
 		UsableBlocks: uint32(res.UsableBlocks),
@@ -176,6 +177,10 @@ func (p *pagesService) decodeLookup(
 
 // recordLookup counts a lookup that the caller answered from its presence table.
 func (p *pagesService) recordLookup(caller auth.Caller, att *attach.Attachment, m *kvtierv1.LookupReport) error {
+	if r := m.GetRequest(); len(r.GetBlockHashes()) == 0 && r.GetPrompt() != nil {
+		return p.recordFoundPrompt(caller, r)
+	}
+
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
 
@@ -185,6 +190,9 @@ func (p *pagesService) recordLookup(caller auth.Caller, att *attach.Attachment, 
 	}
 
 	if m.GetEngineHit() {
+		if m.GetExclusive() {
+			p.Tap.ObserveExclusive(req.Namespace)
+		}
 		return att.Touch(req, m.GetExclusive())
 	}
 
@@ -198,7 +206,26 @@ func (p *pagesService) recordLookup(caller auth.Caller, att *attach.Attachment, 
 			return invalid("unknown tier %d", value)
 		}
 	}
-	return p.Hierarchy.RecordLookup(req, seen)
+	if err := p.Hierarchy.RecordLookup(req, seen); err != nil {
+		return err
+	}
+	if !att.ReadsSameBlocksAsRankZero() {
+		p.Tap.ObserveLookup(&req, m.GetRequest().GetPrompt(), seen.UsableBlocks)
+	}
+	return nil
+}
+
+// recordFoundPrompt passes a request to a running trace, if uncounted lookups have found all of its blocks.
+func (p *pagesService) recordFoundPrompt(caller auth.Caller, m *kvtierv1.LookupRequest) error {
+	id, err := decodeNamespaceID(m.GetNamespaceId())
+	if err != nil {
+		return err
+	}
+	if _, err := caller.Layout(p.Hierarchy, id); err != nil {
+		return err
+	}
+	p.Tap.ObserveLookup(&tier.FetchRequest{Namespace: id, FirstBlock: int(m.GetFirstBlock())}, m.GetPrompt(), 0)
+	return nil
 }
 
 // ListSlots returns the page locations of a lease, starting at a given row (block).
@@ -271,6 +298,7 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	}
 
 	out.BeganAfter = *req.BeganAfter
+	p.Tap.ObserveSave(&req.ReserveRequest)
 
 	// If the client has already cancelled, abort the reservation for it. A client that cancels later
 	// can abort it itself, with the token that it chose in the request.

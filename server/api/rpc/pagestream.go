@@ -83,6 +83,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 		return err
 	}
 	defer pages.Release()
+	p.Tap.ObserveFetch(req, pages.UsableBlocks)
 
 	// Send the header first, so that the client knows which blocks will follow.
 	header := &kvtierv1.ReadPagesHeader{

@@ -20,6 +20,7 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/auth/admission"
 	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/node/tracerecord"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -57,6 +58,7 @@ type Config struct {
 	Locator     *locate.Locator
 	Sessions    *sessions.Service // nil on a standalone node
 	Admin       kvtierv1.AdminServiceServer
+	Tap         *tracerecord.Tap // may be nil
 	Logger      *slog.Logger
 
 	Accounts          *auth.Accounts

@@ -43,6 +43,7 @@ from kvtier.prefetch import Ticket
 from kvtier.reservation import PendingCommit, Reservation, Writer, check_lengths, reservation_from_response
 from kvtier.types import (
     BLOCK_HASH_BYTES,
+    MAX_CALL_BLOCKS,
     MAX_LIFETIME,
     PROTOCOL_VERSION,
     EngineInstance,
@@ -53,6 +54,7 @@ from kvtier.types import (
     Mode,
     Namespace,
     Prefix,
+    Prompt,
     Reason,
     RetainMode,
     Retention,
@@ -471,6 +473,7 @@ class Client:
         first_block: int = 0,
         counted: bool = True,
         all_tiers: bool = False,
+        prompt: Prompt | None = None,
     ) -> Prefix | None:
         """Look up a prefix in the node's presence index. Never blocks or makes an RPC.
 
@@ -483,6 +486,7 @@ class Client:
             first_block: The caller has the blocks before this one, so they need not be stored.
             counted: Count the misses in the node's hit rate, in the background.
             all_tiers: Report the tiers of blocks beyond the usable prefix too. Otherwise they may be NONE.
+            prompt: As for `lookup`.
 
         Returns:
             What `lookup` would return, or None if only the node can tell.
@@ -491,10 +495,13 @@ class Client:
             InvalidError: An argument is invalid.
         """
         packed = _pack_from(hashes, first_block)
+        request: Fields = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
+        if counted:
+            request["prompt"] = _describe_prompt(hashes, first_block, prompt)
         if not packed:
+            self._report_found_prompt(request, prompt)
             return Prefix(0, 0, ())
 
-        request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
         if parts:
             request["parts"] = encode_parts(parts)
         preceding = _pack_preceding(hashes, first_block)
@@ -529,6 +536,13 @@ class Client:
         request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
         report = {"request": request, "engine_hit": True, "exclusive": exclusive}
         conn.reports.add_touch(report, count_blocks(packed), is_mark=exclusive)
+
+    def _report_found_prompt(self, request: Fields, prompt: Prompt | None) -> None:
+        """Let a trace see a counted lookup without blocks, if earlier lookups have found them all."""
+        conn = self._reconnector.conn
+        was_looked_up = prompt is not None and prompt.engine_blocks < request["first_block"]
+        if was_looked_up and request.get("prompt") and conn is not None and conn.takes_found_prompts:
+            conn.reports.add({"request": request}, request["first_block"])
 
     def _await_touches(self, conn: Connection, call_timeout: float | None) -> float | None:
         """Let the node serve this client's touches before a unary call, and return what is left of call_timeout."""
@@ -566,7 +580,8 @@ class Client:
 
         usable, tiers = found
         if report:
-            conn.reports.add({"request": request, "usable_blocks": usable, "tiers": tiers}, len(tiers))
+            blocks = len(tiers) + (request["first_block"] if request.get("prompt") else 0)
+            conn.reports.add({"request": request, "usable_blocks": usable, "tiers": tiers}, blocks)
         return Prefix(usable, usable * ns.layout.block_tokens, decode_tiers(tiers))
 
     def lookup(
@@ -580,6 +595,7 @@ class Client:
         mode: Mode = Mode.PREFIX,
         counted: bool = True,
         ask_node: bool = False,
+        prompt: Prompt | None = None,
     ) -> Prefix:
         """Report which blocks are cached, without loading or pinning them.
 
@@ -596,6 +612,8 @@ class Client:
             counted: Count the misses in the node's hit rate. Pass False if the lookup is not for an
                 inference request, or if another rank makes the same lookup.
             ask_node: Make an RPC even if the presence index has an answer.
+            prompt: Describes the request for `kvtier trace record`, which has a line for each counted lookup of
+                a prefix. By default, the engine has the blocks before first_block in its own cache.
 
         Returns:
             The usable prefix length and the tier of each block, both from first_block on.
@@ -605,9 +623,6 @@ class Client:
         """
         packed = _pack_from(hashes, first_block)
         blocks = count_blocks(packed)
-        if not blocks:
-            return Prefix(0, 0, ())
-
         request: Fields = {
             "namespace_id": ns.id,
             "block_hashes": packed,
@@ -616,6 +631,12 @@ class Client:
             "mode": enum_value(mode),
             "uncounted": not counted,
         }
+        if counted and mode is Mode.PREFIX:
+            request["prompt"] = _describe_prompt(hashes, first_block, prompt)
+        if not blocks:
+            self._report_found_prompt(request, prompt)
+            return Prefix(0, 0, ())
+
         if not ask_node:
             report = counted or mode is not Mode.SET  # the node records nothing for a mere existence check
             found = self._lookup_in_index(ns, request, b"", parts, report, prefix_only=False, is_chain=False)
@@ -1153,6 +1174,16 @@ class Client:
         if len(outcomes) != len(hashes):
             raise InvalidError(f"{operation}: got {len(outcomes)} outcomes for {len(hashes)} blocks")
         return decode_item_outcomes(outcomes)
+
+
+def _describe_prompt(hashes: Hashes, first_block: int, prompt: Prompt | None) -> Fields | None:
+    """Return the field `prompt` of a counted lookup, or None if it would say nothing or make the call too large."""
+    if (not first_block and prompt is None) or count_blocks(hashes) > MAX_CALL_BLOCKS:
+        return None
+    prompt = prompt or Prompt(first_block)
+    first_byte = first_block * BLOCK_HASH_BYTES
+    preceding = hashes[:first_byte] if isinstance(hashes, bytes) else b"".join(hashes[:first_block])
+    return {"preceding_hashes": preceding, "engine_blocks": prompt.engine_blocks, "resume_data": prompt.resume_data}
 
 
 def _pack_preceding(hashes: Hashes, first_block: int) -> bytes:

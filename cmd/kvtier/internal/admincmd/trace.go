@@ -26,13 +26,14 @@ func newTrace(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var options admin.TraceOptions
 	record := &cobra.Command{
 		Use:   "record [FILE]",
-		Short: "Record an anonymized trace of a node's requests",
-		Long: `Record a trace for kvtier capacity from the connected node, to a new file or to standard
-output. Block hashes and tenants are replaced by sequence numbers, so the trace shows only
-which requests share a prefix. It needs the operator role. Interrupting keeps what was recorded.
+		Short: "Record an anonymized trace of the cluster's requests",
+		Long: `Record a trace for kvtier capacity from all nodes, to a new file or to standard output. It has
+one line for each request that looks something up. Block hashes, tenants and nodes are replaced by
+sequence numbers, so the trace shows only times, sizes, and which requests share a prefix. It
+needs the operator role. Interrupting keeps what was recorded.
 
-The lookups and fetches for one prompt count as one request. So does a prompt that is repeated,
-or is a prefix of another, within two seconds. The exit code is 1 if nothing was recorded.`,
+A warning names each node that could not be recorded, and counts the requests that were left
+out. The exit code is 1 if nothing was recorded.`,
 		Example: "  kvtier trace record prod.jsonl --duration 1h\n  kvtier trace record --model Qwen/Qwen3-8B --max-requests 1000",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
@@ -77,7 +78,7 @@ or is a prefix of another, within two seconds. The exit code is 1 if nothing was
 }
 
 // checkTraceSelector refuses an unknown tenant. An unknown model only gets a warning, because its
-// engines may start later. Recording is local, so it proceeds if the cluster cannot be queried.
+// engines may start later. The recording proceeds if the cluster cannot be queried.
 func checkTraceSelector(ctx context.Context, a *admin.Client, selector paging.Selector, stderr io.Writer) error {
 	if selector.Tenant != "" {
 		list, err := a.Tenants(ctx)
@@ -115,34 +116,76 @@ func recordTraceFile(ctx context.Context, a *admin.Client, o admin.TraceOptions,
 	return errors.Join(err, f.Close())
 }
 
+// interruptGrace is how long a recording goes on after an interrupt, so that the latest requests arrive.
+const interruptGrace = 500 * time.Millisecond
+
 // recordTrace writes requests to w as JSON Lines and returns their number. An interrupt is not an
 // error, but an empty trace is.
 func recordTrace(ctx context.Context, a *admin.Client, o admin.TraceOptions, w, stderr io.Writer) (uint64, error) {
-	o.Started = func() { fmt.Fprintf(stderr, "recording for up to %v; interrupt to stop early\n", o.Duration) }
+	recordCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	stop := context.AfterFunc(ctx, func() { time.AfterFunc(interruptGrace, cancel) })
+	defer stop()
+
+	hasStarted := false
+	o.Started = func() {
+		hasStarted = true
+		fmt.Fprintf(stderr, "recording for up to %v; interrupt to stop early\n", o.Duration)
+	}
 	encoder := json.NewEncoder(w)
-	summary, err := a.RecordTrace(ctx, o, func(r *admin.TraceRequest) error { return encoder.Encode(r) })
+	summary, err := a.RecordTrace(recordCtx, o, func(r *admin.TraceRequest) error { return encoder.Encode(r) })
+	if hasStarted {
+		printTraceSummary(stderr, &summary, o.Duration)
+	}
 
 	// An error after an interrupt is expected, and the requests written so far are a valid trace.
 	if err != nil && ctx.Err() == nil {
 		return summary.Requests, err
 	}
+	if summary.Requests == 0 {
+		return 0, errors.New("no trace was written, because no recorded node received a matching prompt")
+	}
+	return summary.Requests, nil
+}
 
+// printTraceSummary says what a recording has covered, and warns about all that it has missed.
+func printTraceSummary(w io.Writer, summary *admin.TraceSummary, duration time.Duration) {
+	coverage := summary.Coverage
 	line := "recorded " + units.Count(int(summary.Requests), "request")
+	if coverage != nil {
+		line += " from " + units.Count(int(coverage.GetNodes()), "node")
+	}
 	switch summary.StopReason {
 	case "duration":
-		line += fmt.Sprintf("; stopped after %v (--duration)", o.Duration)
+		line += fmt.Sprintf("; stopped after %v (--duration)", duration)
 	case "requests":
 		line += "; stopped at --max-requests"
 	case "distinct blocks":
 		line += "; stopped early because the node cannot track more distinct blocks"
 	}
-	if summary.DroppedCalls > 0 {
-		line += fmt.Sprintf("; %d calls were left out because the recording could not keep up", summary.DroppedCalls)
-	}
-	fmt.Fprintln(stderr, line)
+	fmt.Fprintln(w, line)
 
-	if summary.Requests == 0 {
-		return 0, errors.New("no trace was written, because the node received no matching prompts")
+	if coverage == nil {
+		fmt.Fprintln(w, "warning: the connected node runs kvtier 0.3, so it has missed all other nodes; upgrade it")
 	}
-	return summary.Requests, nil
+	for _, node := range coverage.GetMissedNodes() {
+		when := ""
+		if node.GetPartly() {
+			when = " for a part of the time"
+		}
+		fmt.Fprintf(w, "warning: missed node %s%s: %s\n", node.GetName(), when, node.GetCause())
+	}
+
+	warn := func(count uint64, noun, format string) {
+		if count > 0 {
+			fmt.Fprintf(w, "warning: "+format+"\n", units.Count(int(count), noun))
+		}
+	}
+	warn(summary.DroppedCalls, "request", "missed %s, because the recording could not keep up")
+	warn(coverage.GetDroppedSaves(), "save", "missed %s, because the recording could not keep up")
+	warn(coverage.GetSetLookups(), "lookup", "missed %s, because LMCache and vLLM's offloading name no prompts")
+	warn(summary.Obstacles[kvtierv1.TraceObstacle_TRACE_OBSTACLE_NO_START], "request",
+		"missed the start of %s, which the engine had in its own cache; upgrade the engines' package")
+	warn(summary.Obstacles[kvtierv1.TraceObstacle_TRACE_OBSTACLE_PIECES], "request",
+		"recorded only a piece of %s, because SGLang's storage backend looks up no whole prompts")
 }

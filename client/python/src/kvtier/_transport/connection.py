@@ -141,6 +141,7 @@ class Connection:
         self.node = b""
         self.cluster = ""
         self.standalone = False
+        self.takes_found_prompts = False  # the node accepts a LookupReport without blocks
         self.ttl = _DEFAULT_TTL
         self.latest_purge = 0  # as last announced on the Attach stream
         self.responses = 0  # total messages received; the breaker's liveness signal
@@ -242,6 +243,7 @@ class Connection:
         self.node = welcome.node
         self.cluster = welcome.cluster
         self.standalone = welcome.standalone
+        self.takes_found_prompts = welcome.protocol_version > PREVIOUS_PROTOCOL_VERSION
         self._note_purge(welcome.latest_purge)
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
         self._fd_conn = FDConn(_find_fd_socket(self._socket, welcome), welcome.attachment, self.timeouts.dial)

@@ -20,6 +20,12 @@ class CpuCopyCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CPU_COPY_CAUSE_DRIVER: _ClassVar[CpuCopyCause]
     CPU_COPY_CAUSE_DISABLED: _ClassVar[CpuCopyCause]
 
+class ResumeData(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    RESUME_DATA_UNSPECIFIED: _ClassVar[ResumeData]
+    RESUME_DATA_WINDOWS: _ClassVar[ResumeData]
+    RESUME_DATA_STATES: _ClassVar[ResumeData]
+
 class FetchMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     FETCH_MODE_UNSPECIFIED: _ClassVar[FetchMode]
@@ -64,6 +70,9 @@ CPU_COPY_CAUSE_PAGE_TABLES: CpuCopyCause
 CPU_COPY_CAUSE_DEVICE_MEMORY: CpuCopyCause
 CPU_COPY_CAUSE_DRIVER: CpuCopyCause
 CPU_COPY_CAUSE_DISABLED: CpuCopyCause
+RESUME_DATA_UNSPECIFIED: ResumeData
+RESUME_DATA_WINDOWS: ResumeData
+RESUME_DATA_STATES: ResumeData
 FETCH_MODE_UNSPECIFIED: FetchMode
 FETCH_MODE_PREFIX: FetchMode
 FETCH_MODE_SET: FetchMode
@@ -307,20 +316,32 @@ class RegisterNamespaceResponse(_message.Message):
     def __init__(self, namespace_id: _Optional[bytes] = ..., sibling_sizes: _Optional[_Iterable[int]] = ..., namespace_version: _Optional[int] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "first_block", "mode", "uncounted")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "first_block", "mode", "uncounted", "prompt")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
     first_block: int
     mode: FetchMode
     uncounted: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., first_block: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., uncounted: bool = ...) -> None: ...
+    prompt: Prompt
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., first_block: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., uncounted: bool = ..., prompt: _Optional[_Union[Prompt, _Mapping]] = ...) -> None: ...
+
+class Prompt(_message.Message):
+    __slots__ = ("preceding_hashes", "engine_blocks", "resume_data")
+    PRECEDING_HASHES_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    RESUME_DATA_FIELD_NUMBER: _ClassVar[int]
+    preceding_hashes: bytes
+    engine_blocks: int
+    resume_data: ResumeData
+    def __init__(self, preceding_hashes: _Optional[bytes] = ..., engine_blocks: _Optional[int] = ..., resume_data: _Optional[_Union[ResumeData, str]] = ...) -> None: ...
 
 class LookupResponse(_message.Message):
     __slots__ = ("usable_blocks", "usable_tokens", "tiers")
