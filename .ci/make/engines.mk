@@ -1,6 +1,6 @@
 ##@ Demos and tests with real engines
 
-.PHONY: demo-engine demo-migration demo-failover test-llmd-picker test-vllm-releases test-budgets test-shapes
+.PHONY: demo-engine demo-migration demo-failover test-llmd-picker test-vllm-releases test-budgets test-shapes test-capacity
 
 demo-engine: build $(ENGINES)/ready ## Measure TTFT with a small model in transformers and vLLM
 	$(ENGINE_PYTHON) examples/transformers_demo.py --kvtier bin/kvtier
@@ -88,6 +88,9 @@ SEEDS ?= 0-29
 test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads, windows and batching, and random traffic from SEEDS
 	KVTIER_SEEDS=$(SEEDS) $(call wheel-pytest,$(PINNED)) -rfx \
 		$(addprefix client/python/tests/engine_vllm_,stalls.py shared_loads.py windows.py batching.py random.py)
+
+test-capacity: build $(PINNED)/ready ## Compare trace record and capacity with the prefill of vLLM's schedulers on three nodes
+	$(call wheel-pytest,$(PINNED)) client/python/tests/engine_vllm_capacity.py
 
 # These run the CUDA build of PyTorch on a recording CUDA runtime, which must be loaded first.
 test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, and their waits for the device

@@ -47,18 +47,20 @@ func newCapacity(out *cli.Output, stderr io.Writer) *cobra.Command {
 	}
 	cmd := &cobra.Command{
 		Use:   "capacity --trace FILE",
-		Short: "Predict hit rate and GPU time saved for RAM and NVMe sizes",
+		Short: "Predict the hit rate and the prefill for RAM and NVMe sizes",
 		Long: `Replay a trace through the eviction policy for every combination of --ram and --nvme, without
-starting a node. Report the token hit rate, the GPU time saved, the disk writes per day and
-the busiest stage of the pipeline. Also report the space with which a node could grant each
---lifetime to every request. The defaults describe one 8-GPU server with Llama 70B.
-Their rates are assumptions, so every time is an estimate. The planner is experimental.
+starting a node. Report the token hit rate, the tokens that the engines compute, the disk writes
+per day and the busiest stage of the pipeline. Also report the space with which a node could grant
+each --lifetime to every request. Time saved is shown only with --prefill-rate. The bandwidths
+are assumptions, and their defaults describe one 8-GPU server. The planner is experimental.
 
-Record a trace with kvtier trace record, or use one in the Mooncake JSON Lines format. The
-exit code is 1 if no size reaches --target-hit-rate.`,
-		Example: `  kvtier capacity --trace agent --nodes 4
-  kvtier capacity --trace prod.jsonl --model-config config.json --target-hit-rate 0.3
-  kvtier capacity --trace prod.jsonl --ram 256GiB,1TiB --nvme 0,8TiB,30TB --html report.html`,
+A recording from kvtier trace record has the models' sizes, the nodes and the routing. Any other
+trace in the Mooncake JSON Lines format is replayed for a dense model: Llama 70B, or that of
+--model-config or --bytes-per-token. A model with sliding windows or recurrent layers needs a
+recording. The exit code is 1 if no size reaches --target-hit-rate.`,
+		Example: `  kvtier capacity --trace prod.jsonl --ram 256GiB,1TiB --nvme 0,8TiB,30TB --html report.html
+  kvtier capacity --trace prod.jsonl --target-hit-rate 0.9 --prefill-rate 12000
+  kvtier capacity --trace agent --nodes 4 --model-config config.json`,
 		Args: cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := f.load(cmd, stderr); err != nil {
@@ -79,18 +81,21 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 	flags.StringVar(&f.trace, "trace", "", replay.TraceUsage)
 	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0, replay.BlockTokensUsage)
 	flags.DurationVar(&f.timeUnit, "time-unit", time.Millisecond, "unit of the trace's timestamps, such as 1s")
-	flags.StringVar(&f.modelConfig, "model-config", "", "the model's config.json `file`, instead of --bytes-per-token")
+	flags.StringVar(&f.modelConfig, "model-config", "", "a dense model's config.json `file`, instead of --bytes-per-token")
 	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
-	flags.Var(&f.bytesPerToken, "bytes-per-token", "KV cache size of one token, over all layers and ranks")
-	flags.IntVar(&f.cfg.Nodes, "nodes", 1, "number of nodes")
-	flags.IntVar(&f.cfg.EngineNodes, "engine-nodes", 0, "how many of the nodes get requests (default: all)")
+	flags.Var(&f.bytesPerToken, "bytes-per-token",
+		"KV cache size of one token of a dense model, over all layers and ranks; the default yields to a recording")
+	flags.IntVar(&f.cfg.Nodes, "nodes", 1, "number of nodes; the default yields to a recording")
+	flags.IntVar(&f.cfg.EngineNodes, "engine-nodes", 0,
+		"how many of the nodes get requests (default: as recorded, or all)")
 	flags.Var(&f.spill, "spill-bandwidth", "bytes per second that a full node may hand to peers; 0 for none")
-	flags.StringVar(&f.cfg.Route, "route", sim.RoutePrefix, "request routing: "+strings.Join(sim.Routes(), ", "))
+	flags.StringVar(&f.cfg.Route, "route", sim.RoutePrefix,
+		"request routing: "+strings.Join(sim.Routes(), ", ")+"; the default yields to a recording of as many nodes")
 	flags.StringVar(&f.cfg.Policy, "policy", policy.Default, "eviction policy: "+strings.Join(policy.Names(), ", "))
 	flags.StringSliceVar(&f.ram, "ram", strings.Fields("64GiB 128GiB 256GiB 512GiB 1TiB"), "RAM `sizes` per node")
 	flags.StringSliceVar(&f.nvme, "nvme", strings.Fields("0 2TiB 8TiB 30TB"), "NVMe `sizes` per node, over all disks")
-	flags.Float64Var(&f.cfg.PrefillTokensPerSecond, "prefill-rate", 20000,
-		"`tokens` per second that one node's GPUs prefill")
+	flags.Float64Var(&f.cfg.PrefillTokensPerSecond, "prefill-rate", 0,
+		"`tokens` per second that one node's GPUs prefill (default: show tokens, and no time saved)")
 	flags.Var(&f.gpuLoad, "gpu-bandwidth", "RAM to GPU bandwidth per node")
 	flags.Var(&f.diskRead, "nvme-read-bandwidth", "disk read bandwidth per node")
 	flags.Var(&f.diskWrite, "nvme-write-bandwidth", "disk write bandwidth per node")
@@ -105,7 +110,7 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 
 // load validates the flags and completes f.cfg.
 func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
-	c := &f.cfg
+	c, changed := &f.cfg, cmd.Flags().Changed
 	c.BytesPerToken, c.SpillBytes = int64(f.bytesPerToken), int64(f.spill)
 	c.GPULoadBytes, c.NetworkBytes = int64(f.gpuLoad), int64(f.network)
 	c.DiskReadBytes, c.DiskWriteBytes = int64(f.diskRead), int64(f.diskWrite)
@@ -115,7 +120,7 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 	case f.trace == "":
 		return fmt.Errorf("--trace is required; record one with kvtier trace record, or use %s or %s",
 			replay.AgentWorkload, replay.ChatWorkload)
-	case f.modelConfig != "" && cmd.Flags().Changed("bytes-per-token"):
+	case f.modelConfig != "" && changed("bytes-per-token"):
 		return errors.New("--model-config and --bytes-per-token are mutually exclusive")
 	case f.modelConfig == "" && f.kvDType != "":
 		return errors.New("--kv-dtype requires --model-config")
@@ -129,9 +134,7 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 		return fmt.Errorf("--lifetime must be positive and at most %v", tier.MaxLifetime)
 	case c.Nodes < 1 || c.Nodes > 1024:
 		return errors.New("--nodes must be 1 to 1024")
-	case c.EngineNodes < 0 || c.EngineNodes > c.Nodes:
-		return errors.New("--engine-nodes must be 1 to --nodes")
-	case !(c.PrefillTokensPerSecond >= 1 && c.PrefillTokensPerSecond <= 1e12):
+	case changed("prefill-rate") && !(c.PrefillTokensPerSecond >= 1 && c.PrefillTokensPerSecond <= 1e12):
 		return errors.New("--prefill-rate must be 1 to 1e12 tokens per second")
 	case min(c.GPULoadBytes, c.NetworkBytes, c.DiskReadBytes, c.DiskWriteBytes) <= 0:
 		return errors.New("the bandwidths must be positive")
@@ -151,7 +154,12 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 	}
 
 	// The model's dimensions replace the default size per token.
+	c.SizeOrigin = "assumed: Llama 70B"
+	if changed("bytes-per-token") {
+		c.SizeOrigin = "--bytes-per-token, for full attention only"
+	}
 	if f.modelConfig != "" {
+		c.SizeOrigin = "--model-config"
 		text, err := os.ReadFile(f.modelConfig)
 		if err == nil {
 			c.BytesPerToken, err = capacity.BytesPerToken(text, f.kvDType)
@@ -160,7 +168,17 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 			return fmt.Errorf("--model-config %s: %w", f.modelConfig, err)
 		}
 	}
-	return f.loadTrace(cmd.Flags().Changed("time-unit"), stderr)
+
+	if err := f.loadTrace(changed, stderr); err != nil {
+		return err
+	}
+	if c.EngineNodes < 0 || c.EngineNodes > c.Nodes {
+		return errors.New("--engine-nodes must be 1 to --nodes")
+	}
+	for _, warning := range c.Warnings {
+		fmt.Fprintln(stderr, "warning:", warning)
+	}
+	return nil
 }
 
 // sameFile reports whether two paths lead to one existing file, possibly through links.
@@ -170,8 +188,8 @@ func sameFile(a, b string) bool {
 	return errA == nil && errB == nil && os.SameFile(infoA, infoB)
 }
 
-// loadTrace reads the trace into f.cfg and determines its block size.
-func (f *capacityFlags) loadTrace(hasTimeUnit bool, stderr io.Writer) error {
+// loadTrace reads the trace into f.cfg and determines its block size. changed reports whether a flag is set.
+func (f *capacityFlags) loadTrace(changed func(flag string) bool, stderr io.Writer) error {
 	trace, err := replay.OpenTrace(f.trace, 1 /* seed */, f.cfg.BlockTokens)
 	if err != nil {
 		return err
@@ -185,18 +203,50 @@ func (f *capacityFlags) loadTrace(hasTimeUnit bool, stderr io.Writer) error {
 	for i := range trace.Requests {
 		if r := &trace.Requests[i]; !r.InSeconds {
 			r.Timestamp *= float64(f.timeUnit) / float64(time.Millisecond)
-		} else if hasTimeUnit {
+		} else if changed("time-unit") {
 			r.Timestamp *= f.timeUnit.Seconds()
 		}
 	}
 
-	if f.cfg.BlockTokens, err = trace.ResolveBlockTokens(f.cfg.BlockTokens, stderr); err != nil {
-		return err
+	// The models of a recording share the space whatever their block sizes, unless the flag selects one.
+	isRecording := slices.ContainsFunc(trace.Requests, func(r sim.Request) bool { return r.Recording != nil })
+	if !isRecording || f.cfg.BlockTokens > 0 {
+		if f.cfg.BlockTokens, err = trace.ResolveBlockTokens(f.cfg.BlockTokens, stderr); err != nil {
+			return err
+		}
 	}
 	if err := sim.CheckPrefixes(trace.Requests); err != nil {
 		return fmt.Errorf("trace %s: %w", trace.Name, err)
 	}
+
 	f.cfg.TraceName, f.cfg.Requests = trace.Name, trace.Requests
+	if isRecording {
+		return f.useRecording(changed)
+	}
+	if trace.Requests[0].IsFromOneNode {
+		f.cfg.Warnings = append(f.cfg.Warnings, capacity.OldRecordingWarning)
+	}
+	return nil
+}
+
+// useRecording takes from a recording whatever the flags do not set.
+func (f *capacityFlags) useRecording(changed func(flag string) bool) error {
+	c := &f.cfg
+	hasSize := changed("bytes-per-token") || f.modelConfig != ""
+	if err := c.UseRecording(hasSize); err != nil {
+		return fmt.Errorf("trace %s: %w", c.TraceName, err)
+	}
+
+	nodes, engineNodes := c.RecordedNodes()
+	if !changed("nodes") {
+		c.Nodes = nodes
+	}
+	if c.Nodes == nodes && !changed("engine-nodes") {
+		c.EngineNodes = engineNodes
+		if !changed("route") {
+			c.Route = sim.RouteRecorded
+		}
+	}
 	return nil
 }
 

@@ -69,3 +69,47 @@ func TestCapacityChecksItsInputs(t *testing.T) {
 		}
 	}
 }
+
+// The capacity command takes what it can from a recording, says what that lacks, and refuses what it cannot predict.
+func TestCapacityOnRecordings(t *testing.T) {
+	t.Chdir(t.TempDir())
+	const old = `"input_length": 32, "hash_ids": [0, 1], "block_tokens": 16, "tenant": 0`
+	const dense = old + `, "nodes": 3, "span": 1, "span_bytes": 16384`
+	const recurrent = dense + `, "state_bytes": 1048576`
+	const otherModel = `"input_length": 64, "hash_ids": [2], "block_tokens": 64, "span": 1, "span_bytes": 8192`
+
+	for _, test := range []struct {
+		lines      []string
+		flags      string
+		code       int
+		want, deny string
+	}{
+		{[]string{dense}, "", exitOK, "3 nodes, recorded routing", ""},
+		{[]string{dense, dense + `, "node": 1`}, "", exitOK, "engines on 2", ""},
+		{[]string{dense}, "--nodes 6", exitOK, "6 nodes, prefix routing", "engines on"},
+		{[]string{dense}, "", exitOK, "1 KiB per token (recorded)", "GPU TIME"},
+		{[]string{dense}, "-o json", exitOK, "saved_tokens", "gpu_seconds_saved"},
+		{[]string{dense}, "--prefill-rate 123", exitOK, "GPU TIME SAVED AT 123 TOKENS/S", ""},
+		{[]string{dense}, "--bytes-per-token 2KiB", exitOK, "2 KiB per token (--bytes-per-token", ""},
+		{[]string{dense, otherModel}, "", exitOK, "128 B per token", "ignoring"},
+		{[]string{dense + `, "missed_nodes": 1`}, "", exitOK, "warning: the recording has missed 1 node", ""},
+		{[]string{dense + `, "obstacle": 1`}, "", exitOK, "warning: the recording lacks the start of 1 request", ""},
+		{[]string{old}, "", exitOK, "warning: kvtier 0.3 has recorded this trace", ""},
+		{[]string{old, dense}, "", exitUsage, "only some of its lines have sizes", ""},
+		{[]string{recurrent}, "", exitOK, "and 1 MiB per state", ""},
+		{[]string{recurrent}, "--bytes-per-token 1KiB", exitUsage, "omit --bytes-per-token", ""},
+		{[]string{recurrent + `, "obstacle": 2`}, "", exitUsage, "cannot predict where an engine saves", ""},
+		{[]string{dense + `, "obstacle": 99`}, "", exitUsage, "a later release", ""},
+		{[]string{dense + `, "found_tokens": 33`}, "", exitUsage, "line 1: engine_tokens or found_tokens", ""},
+	} {
+		if err := os.WriteFile("trace", []byte("{"+strings.Join(test.lines, "}\n{")+"}"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		code, stdout, stderr := kvtier(t, strings.Fields("capacity --ram 1GiB --nvme 0 --trace trace "+test.flags)...)
+		output := stdout + stderr
+		hasDenied := test.deny != "" && strings.Contains(output, test.deny)
+		if code != test.code || !strings.Contains(output, test.want) || hasDenied {
+			t.Errorf("%+v: exit %d with\n%s", test, code, output)
+		}
+	}
+}

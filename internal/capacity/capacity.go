@@ -1,10 +1,11 @@
-// Package capacity predicts the hit rate and the GPU time saved by caches of various sizes.
+// Package capacity predicts the prefill that caches of various sizes leave to the engines.
 //
 // It replays a trace through the real eviction policies, without page data. Each node has a RAM
 // and a disk tier, which see the same requests and evict independently, as in the daemon. Nodes pool
-// their capacity. Disks are assumed to keep up; a Point's Stages show whether they would. The engines'
-// own prefix caches are not modelled, so some of the predicted hits would also have been hits
-// without kvtier.
+// their capacity. Disks are assumed to keep up; a Point's Stages show whether they would.
+//
+// A recording brings its models' sizes, its replies and the hits in the engines' own caches (recording.go).
+// Any other trace stands for one dense model, of a given size per token, and for engines without a cache.
 package capacity
 
 import (
@@ -23,14 +24,16 @@ import (
 
 // Assumptions describes the model and the cluster. Rates are per node and per second.
 type Assumptions struct {
-	BytesPerToken int64  `json:"bytes_per_token"`
-	BlockTokens   int64  `json:"block_tokens"`
-	Nodes         int    `json:"nodes"`
-	EngineNodes   int    `json:"engine_nodes"` // those that get requests; 0 means all
-	Route         string `json:"route"`        // one of sim.Routes
-	Policy        string `json:"policy"`
+	// For a recording, these two describe the full attention of its most requested model.
+	BytesPerToken int64 `json:"bytes_per_token"`
+	BlockTokens   int64 `json:"block_tokens"`
 
-	PrefillTokensPerSecond float64 `json:"prefill_tokens_per_s"`
+	Nodes       int    `json:"nodes"`
+	EngineNodes int    `json:"engine_nodes"` // those that get requests; 0 means all
+	Route       string `json:"route"`        // one of sim.Routes, or sim.RouteRecorded
+	Policy      string `json:"policy"`
+
+	PrefillTokensPerSecond float64 `json:"prefill_tokens_per_s"` // 0 if unknown; no time is shown then
 	GPULoadBytes           int64   `json:"gpu_load_bytes_per_s"` // RAM to GPU
 	DiskReadBytes          int64   `json:"nvme_read_bytes_per_s"`
 	DiskWriteBytes         int64   `json:"nvme_write_bytes_per_s"`
@@ -43,8 +46,10 @@ func (a *Assumptions) engineNodes() int { return cmp.Or(a.EngineNodes, a.Nodes) 
 // Config describes a sweep.
 type Config struct {
 	Assumptions
-	TraceName string
-	Requests  []sim.Request
+	TraceName  string
+	Requests   []sim.Request // all with Details, or else all of BytesPerToken
+	SizeOrigin string        // where the sizes come from, for the report
+	Warnings   []string      // what the trace lacks
 
 	RAM, NVMe     []int64         // bytes per node; every combination is simulated
 	TargetHitRate float64         // 0 for none
@@ -64,17 +69,20 @@ type Point struct {
 	RAMBytes  int64 `json:"ram_bytes"`
 	NVMeBytes int64 `json:"nvme_bytes"`
 
-	HitRate      float64 `json:"hit_rate"` // fraction of prompt tokens
-	BlockHitRate float64 `json:"block_hit_rate"`
-	// SavedSeconds is the prefill time that hits avoid, less the time to load them, over the whole
-	// trace. One second stands for all GPUs of one node.
-	SavedSeconds  float64 `json:"gpu_seconds_saved"`
-	SavedFraction float64 `json:"gpu_time_saved"` // of the prefill time without a cache
+	HitRate       float64 `json:"hit_rate"` // fraction of prompt tokens
+	BlockHitRate  float64 `json:"block_hit_rate"`
+	PrefillTokens int64   `json:"prefill_tokens"` // that the engines compute
+	SavedTokens   int64   `json:"saved_tokens"`   // that they load; hits in their own caches do not count
+
+	// SavedSeconds is the prefill time of SavedTokens, less the time to load them, over the whole trace.
+	// One second stands for all GPUs of one node. Both fields are nil without a prefill rate.
+	SavedSeconds  *float64 `json:"gpu_seconds_saved,omitempty"`
+	SavedFraction *float64 `json:"gpu_time_saved,omitempty"` // of the prefill time without kvtier
 
 	DiskWriteBytesPerDay float64 `json:"nvme_write_bytes_per_day"` // per node
 	SpilledBytesPerDay   float64 `json:"spilled_bytes_per_day"`    // by all nodes
-	Stages               []Stage `json:"stages"`
-	Limit                Stage   `json:"limiting_stage"` // the busiest of Stages
+	Stages               []Stage `json:"stages"`                   // without a prefill rate, only the transfers
+	Limit                Stage   `json:"limiting_stage"`           // the busiest of Stages
 }
 
 // Report is the result of a sweep.
@@ -83,10 +91,20 @@ type Report struct {
 	Requests    int         `json:"requests"`
 	Seconds     float64     `json:"trace_seconds"`
 	Assumptions Assumptions `json:"assumptions"`
+	SizeOrigin  string      `json:"size_origin"`
+	Models      []Model     `json:"models"` // the most requested first
+	Warnings    []string    `json:"warnings"`
 
-	BestHitRate float64         `json:"best_hit_rate"` // with unlimited capacity
-	Points      []Point         `json:"points"`        // by RAM, then NVMe
-	Lifetimes   []LifetimeSpace `json:"lifetimes"`
+	InputTokens int64     `json:"input_tokens"`
+	Observed    *Observed `json:"observed,omitempty"` // only for a recording
+
+	// BestHitRate leaves only the tokens that are new in the trace. A longer trace may have seen them before.
+	BestHitRate float64 `json:"best_hit_rate"`
+	// UnlimitedHitRate is reached with unlimited capacity. It is lower if forks lack their windows or states.
+	UnlimitedHitRate float64 `json:"unlimited_hit_rate"`
+
+	Points    []Point         `json:"points"` // by RAM, then NVMe
+	Lifetimes []LifetimeSpace `json:"lifetimes"`
 
 	TargetHitRate float64 `json:"target_hit_rate"`
 	// Smallest is the point with the least RAM, and then the least NVMe, that reaches the target.
@@ -99,19 +117,25 @@ const maxParallel = 4
 
 // Sweep simulates every size. It calls progress after each, never concurrently.
 func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*Report, error) {
-	// A replay with unlimited capacity gives the upper bound on the hit rate.
-	best, err := cfg.replay(sim.Unlimited, 0)
+	cfg.addMissingDetails()
+	unlimited, err := cfg.replay(sim.Unlimited, 0)
 	if err != nil {
 		return nil, err
 	}
 
 	report := &Report{
-		Trace:         cfg.TraceName,
-		Requests:      len(cfg.Requests),
-		Seconds:       cfg.traceSeconds(),
-		Assumptions:   cfg.Assumptions,
-		BestHitRate:   best.TokenHitRate(),
-		TargetHitRate: cfg.TargetHitRate,
+		Trace:            cfg.TraceName,
+		Requests:         len(cfg.Requests),
+		Seconds:          cfg.traceSeconds(),
+		Assumptions:      cfg.Assumptions,
+		SizeOrigin:       cfg.SizeOrigin,
+		Models:           cfg.models(),
+		Warnings:         append([]string{}, cfg.Warnings...),
+		InputTokens:      unlimited.InputTokens,
+		Observed:         cfg.observed(),
+		BestHitRate:      sim.Rate(max(cfg.repeatedTokens(), unlimited.HitTokens), unlimited.InputTokens),
+		UnlimitedHitRate: unlimited.TokenHitRate(),
+		TargetHitRate:    cfg.TargetHitRate,
 	}
 	for _, ramBytes := range slices.Compact(slices.Sorted(slices.Values(cfg.RAM))) {
 		for _, nvmeBytes := range slices.Compact(slices.Sorted(slices.Values(cfg.NVMe))) {
@@ -158,66 +182,77 @@ func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*
 	return report, nil
 }
 
+// addMissingDetails gives the requests of a trace without sizes those of a dense model of BytesPerToken.
+func (c *Config) addMissingDetails() {
+	if c.Requests[0].Details != nil {
+		return
+	}
+	details := &sim.Details{Sizes: sim.Sizes{Attention: c.BytesPerToken * c.BlockTokens}}
+	c.Requests = slices.Clone(c.Requests)
+	for i := range c.Requests {
+		c.Requests[i].Details, c.Requests[i].BlockTokens = details, c.BlockTokens
+	}
+}
+
 // traceSeconds returns the duration of the trace.
 func (c *Config) traceSeconds() float64 {
 	return (c.Requests[len(c.Requests)-1].Timestamp - c.Requests[0].Timestamp) / 1000
 }
 
-// replay simulates the trace on a cluster whose nodes have the given capacities. A remote hit is
+// replay simulates the trace on a cluster whose nodes have the given bytes. A remote hit is
 // served by the least loaded node that holds the block.
-func (c *Config) replay(ramBlocks, diskBlocks int64) (sim.ClusterResult, error) {
+func (c *Config) replay(ramBytes, diskBytes int64) (sim.ClusterResult, error) {
 	route, err := sim.NewRoute(c.Route, c.engineNodes(), 1, c.Requests)
 	if err != nil {
 		return sim.ClusterResult{}, err
 	}
 
-	cluster := sim.Cluster{Nodes: c.Nodes, Route: route, DiskCapacity: diskBlocks}
-	cluster.Pool = &sim.Pool{SpillRate: float64(c.SpillBytes) / float64(c.BytesPerToken*c.BlockTokens)}
+	cluster := sim.Cluster{Nodes: c.Nodes, Route: route, DiskCapacity: diskBytes}
+	cluster.Pool = &sim.Pool{SpillRate: float64(c.SpillBytes)}
 	cluster.Source = func(holders []int, load []int64) int {
 		return slices.MinFunc(holders, func(a, b int) int { return cmp.Compare(load[a], load[b]) })
 	}
-	return sim.ReplayCluster(c.Policy, ramBlocks, sim.Trace{Requests: c.Requests, BlockTokens: c.BlockTokens}, cluster)
+	return sim.ReplayCluster(c.Policy, ramBytes, sim.Trace{Requests: c.Requests, BlockTokens: c.BlockTokens}, cluster)
 }
 
 // predict simulates the RAM and NVMe sizes of p and fills in its other fields.
 func (c *Config) predict(p *Point) error {
-	blockBytes := c.BytesPerToken * c.BlockTokens
 	usableRAM := p.RAMBytes - ram.DefaultStagingBytes(p.RAMBytes)
-	result, err := c.replay(max(1, usableRAM/blockBytes), p.NVMeBytes/blockBytes)
+	result, err := c.replay(max(1, usableRAM), p.NVMeBytes)
 	if err != nil {
 		return err
 	}
+	engineTokens := c.sumTokens(func(d *sim.Details) int64 { return d.EngineTokens })
 	p.HitRate, p.BlockHitRate = result.TokenHitRate(), result.HitRate()
+	p.PrefillTokens, p.SavedTokens = result.InputTokens-result.HitTokens, result.HitTokens-engineTokens
 
-	// Convert the blocks that each stage moves into the time for which it is busy.
-	seconds := func(blocks, bytesPerSecond int64) float64 {
-		return float64(blocks) * float64(blockBytes) / float64(bytesPerSecond)
-	}
-	gpuLoad := seconds(result.Hits, c.GPULoadBytes)
+	// Convert the bytes that each stage moves into the time for which it is busy.
+	seconds := func(bytes, bytesPerSecond int64) float64 { return float64(bytes) / float64(bytesPerSecond) }
+	gpuLoad := seconds(result.LocalHits+result.RemoteHits, c.GPULoadBytes)
 	diskRead := seconds(result.DiskHits, c.DiskReadBytes)
 	network := seconds(result.RemoteHits, c.NetworkBytes)
 
 	spillRead := 0.0
-	if p.NVMeBytes >= blockBytes {
+	if p.NVMeBytes > 0 {
 		spillRead = seconds(result.Spilled, c.DiskReadBytes)
-	}
-
-	// The loads of one request are counted as if they did not overlap, which understates the saving.
-	p.SavedSeconds = max(0, float64(result.HitTokens)/c.PrefillTokensPerSecond-gpuLoad-diskRead-network)
-	if result.InputTokens > 0 {
-		p.SavedFraction = p.SavedSeconds / (float64(result.InputTokens) / c.PrefillTokensPerSecond)
 	}
 
 	// Utilization holds busy seconds at first and is normalized below. A trace without timestamps
 	// has no duration, so pick the busiest stage before normalizing.
 	gpuShare := float64(c.Nodes) / float64(c.engineNodes()) // only nodes with engines have GPUs
-	p.Stages = []Stage{
-		{"prefill", gpuShare * float64(result.InputTokens-result.HitTokens) / c.PrefillTokensPerSecond},
-		{"gpu load", gpuShare * gpuLoad},
-		{"nvme read", diskRead + spillRead},
-		{"nvme write", seconds(result.DiskWrites, c.DiskWriteBytes)},
-		{"network", network + seconds(result.Spilled, c.NetworkBytes)},
+	if rate := c.PrefillTokensPerSecond; rate > 0 {
+		// The loads of one request are counted as if they did not overlap, which understates the saving.
+		saved := max(0, float64(p.SavedTokens)/rate-gpuLoad-diskRead-network)
+		withoutCache := float64(max(p.PrefillTokens+p.SavedTokens, 1)) / rate
+		p.SavedSeconds, p.SavedFraction = &saved, new(saved/withoutCache)
+		p.Stages = append(p.Stages, Stage{"prefill", gpuShare * float64(p.PrefillTokens) / rate})
 	}
+	p.Stages = append(p.Stages,
+		Stage{"gpu load", gpuShare * gpuLoad},
+		Stage{"nvme read", diskRead + spillRead},
+		Stage{"nvme write", seconds(result.DiskWrites, c.DiskWriteBytes)},
+		Stage{"network", network + seconds(result.Spilled, c.NetworkBytes)},
+	)
 	busiest := slices.MaxFunc(p.Stages, func(a, b Stage) int { return cmp.Compare(a.Utilization, b.Utilization) })
 	perNodeSecond := 0.0
 	if c.traceSeconds() > 0 {
@@ -229,7 +264,7 @@ func (c *Config) predict(p *Point) error {
 
 	const secondsPerDay = 24 * 60 * 60
 	p.Limit = Stage{busiest.Name, busiest.Utilization * perNodeSecond}
-	p.DiskWriteBytesPerDay = float64(result.DiskWrites) * float64(blockBytes) * perNodeSecond * secondsPerDay
-	p.SpilledBytesPerDay = float64(result.Spilled*blockBytes) * float64(c.Nodes) * perNodeSecond * secondsPerDay
+	p.DiskWriteBytesPerDay = float64(result.DiskWrites) * perNodeSecond * secondsPerDay
+	p.SpilledBytesPerDay = float64(result.Spilled) * float64(c.Nodes) * perNodeSecond * secondsPerDay
 	return nil
 }

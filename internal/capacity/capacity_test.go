@@ -20,25 +20,23 @@ func TestBytesPerToken(t *testing.T) {
 		{`{"dtype": "float32", "text_config": {` + llama70B + `}}`, "", 640 << 10},
 		{`{"num_hidden_layers": 61, "kv_lora_rank": 512, "qk_rope_head_dim": 64}`, "", 61 * 576 * 2},
 		{`{"n_layer": 12, "n_head": 12, "n_embd": 768}`, "", 36 << 10},
-		{`{"num_hidden_layers": 4, "num_attention_heads": 4, "head_dim": 8,
-			"layer_types": ["sliding_attention", "full_attention", "linear_attention", "mamba"]}`, "", 2 * 2 * 4 * 8 * 2},
+		{`{"num_hidden_layers": 2, "num_attention_heads": 4, "head_dim": 8, "sliding_window": 128,
+			"layer_types": ["full_attention", "full_attention"]}`, "", 2 * 2 * 4 * 8 * 2},
 		{`{"llm_config": {` + llama70B + `, "head_dim": null}}`, "auto", 320 << 10},
-		// Qwen3-Next, Nemotron-H, Falcon-40B and ChatGLM3.
-		{`{"num_hidden_layers": 48, "full_attention_interval": 4, "num_key_value_heads": 2, "head_dim": 256}`,
-			"", 24 << 10},
-		{`{"hybrid_override_pattern": "M-M*-M*-", "num_key_value_heads": 8, "attention_head_dim": 128}`, "", 8 << 10},
+		// Windows that are not in use.
+		{`{` + llama70B + `, "model_type": "qwen2", "sliding_window": 4096, "use_sliding_window": false,
+			"max_window_layers": 70}`, "", 320 << 10},
+		{`{` + llama70B + `, "model_type": "phi3", "sliding_window": 262144, "max_position_embeddings": 131072}`,
+			"", 320 << 10},
+		// Falcon-40B and ChatGLM3.
 		{`{"num_hidden_layers": 60, "num_attention_heads": 128, "num_kv_heads": 8, "hidden_size": 8192,
 			"multi_query": true, "new_decoder_architecture": true}`, "", 120 << 10},
 		{`{"num_layers": 28, "num_attention_heads": 32, "multi_query_group_num": 2, "kv_channels": 128}`, "", 28 << 10},
-		// Nemotron-NAS, Nemotron 3 and Kimi Linear.
+		// Nemotron-NAS.
 		{`{` + llama70B + `, "block_configs": [{"attention": {"n_heads_in_group": 16}}, {"attention": {"no_op": true}}]}`,
 			"", 2 << 10},
-		{`{"layers_block_type": ["mamba", "attention", "moe"], "num_key_value_heads": 2, "head_dim": 128,
-			"time_step_limit": [0.0, Infinity]}`, "", 1 << 10},
-		{`{` + llama70B + `, "kv_lora_rank": 448, "qk_rope_head_dim": 64,
-			"linear_attn_config": {"full_attn_layers": [4, 8]}}`, "", 2 << 10},
 		{`{` + llama70B + `, "v_head_dim": 64}`, "", 240 << 10},
-		{`{` + llama70B + `, "model_type": "gemma2", "head_dim": 256, "query_pre_attn_scalar": 256}`, "", 640 << 10},
+		{`{` + llama70B + `, "model_type": "gemma", "head_dim": 256}`, "", 640 << 10},
 		{`{` + llama70B + `, "model_type": "mistral", "num_kv_shared_layers": 0}`, "", 320 << 10},
 		{`{"model_type": "gpt_bigcode", "n_layer": 40, "n_head": 48, "n_embd": 6144, "multi_query": true}`, "", 20 << 10},
 		// These model types have defaults for what is left out.
@@ -69,6 +67,39 @@ func TestBytesPerToken(t *testing.T) {
 	} {
 		if got, err := BytesPerToken([]byte(tc.config), tc.kvDType); got != tc.want || (err != nil) != (tc.want == 0) {
 			t.Errorf("%s: got %d, %v; want %d", tc.config, got, err, tc.want)
+		}
+	}
+}
+
+func TestWindowedAndRecurrentConfigsAreRefused(t *testing.T) {
+	const dense = `"num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 64`
+	for want, variants := range map[string][]string{
+		"sliding windows": {
+			`"layer_types": ["sliding_attention", "full_attention"]`,
+			`"model_type": "mistral", "sliding_window": 4096, "max_position_embeddings": 32768`,
+			`"model_type": "qwen2", "sliding_window": 4096, "use_sliding_window": true`,
+			`"model_type": "gemma2"`,
+			`"sliding_window_pattern": 6`,
+			`"attention_chunk_size": 8192`,
+			`"block_configs": [{"attention": {"n_heads_in_group": 2, "window_length": 512}}]`,
+		},
+		"recurrent layers": {
+			`"layer_types": ["linear_attention", "full_attention"]`,
+			`"layers_block_type": ["mamba", "attention"], "time_step_limit": [0.0, Infinity]`,
+			`"hybrid_override_pattern": "M*"`,
+			`"attn_type_list": [0, 1]`,
+			`"full_attention_interval": 2`,
+			`"attn_layer_period": 2`,
+			`"kv_lora_rank": 448, "qk_rope_head_dim": 64, "linear_attn_config": {"full_attn_layers": [2]}`,
+			`"model_type": "qwen3_next"`,
+			`"model_type": "falcon_h1", "layer_types": ["attention", "attention"]`,
+		},
+	} {
+		for _, variant := range variants {
+			_, err := BytesPerToken([]byte(`{"text_config": {`+dense+`, `+variant+`}}`), "")
+			if err == nil || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), "trace record") {
+				t.Errorf("%s: got %v, want a refusal for %s that advises a recording", variant, err, want)
+			}
 		}
 	}
 }
@@ -108,7 +139,7 @@ func TestSweep(t *testing.T) {
 		{0.5, 9, 100 << 20 * 86400.0 / 199, "nvme write"},
 	} {
 		p := report.Points[i]
-		if p.HitRate != want.hitRate || math.Abs(p.SavedSeconds-want.saved) > 1e-9 ||
+		if p.HitRate != want.hitRate || math.Abs(*p.SavedSeconds-want.saved) > 1e-9 ||
 			math.Abs(p.DiskWriteBytesPerDay-want.writesPerDay) > 1 || p.Limit.Name != want.limit {
 			t.Errorf("point %d is %+v, want %+v", i, p, want)
 		}

@@ -18,7 +18,7 @@ type LifetimeSpace struct {
 	IsLowerBound bool `json:"is_lower_bound"`
 }
 
-// lifetimeSpace finds the most blocks that one node's requests have used within a lifetime. Each node grants its own
+// lifetimeSpace finds the most bytes that one node's requests have used within a lifetime. Each node grants its own
 // copy of a block.
 func (c *Config) lifetimeSpace(lifetime time.Duration) (LifetimeSpace, error) {
 	route, err := sim.NewRoute(c.Route, c.engineNodes(), 1, c.Requests)
@@ -42,23 +42,30 @@ func (c *Config) lifetimeSpace(lifetime time.Duration) (LifetimeSpace, error) {
 			granted[nodeOf[oldest]] -= charged[oldest]
 		}
 
-		// A grant covers the full blocks before the prompt's last token.
+		// A grant covers the full blocks before the prompt's last token, and a lookup names no others. It is
+		// charged for every page that they could have.
+		blocks := r.Blocks
+		if r.Recording == nil {
+			blocks = blocks[:min(int64(len(blocks)), max(r.InputTokens-1, 0)/r.BlockTokens)]
+		}
+		blockBytes := r.Details.Attention + r.Details.Window + r.Details.State
+
 		nodeOf[i] = node
-		for _, block := range r.Blocks[:min(int64(len(r.Blocks)), max(r.InputTokens-1, 0)/c.BlockTokens)] {
+		for _, block := range blocks {
 			if previous, found := lastUse[blockCopy{node, block}]; found && previous >= oldest {
-				charged[previous]--
+				charged[previous] -= blockBytes
 			} else {
-				granted[node]++
+				granted[node] += blockBytes
 			}
 			lastUse[blockCopy{node, block}] = i
-			charged[i]++
+			charged[i] += blockBytes
 		}
 		peak = max(peak, granted[node])
 	}
 
 	return LifetimeSpace{
 		Seconds:      lifetime.Seconds(),
-		Bytes:        tier.GrantDivisor * peak * c.BlockTokens * c.BytesPerToken,
+		Bytes:        tier.GrantDivisor * peak,
 		IsLowerBound: c.traceSeconds() < lifetime.Seconds(),
 	}, nil
 }

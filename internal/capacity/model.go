@@ -12,7 +12,7 @@ import (
 )
 
 // sizeAdvice ends the error for a model whose size does not follow from its configuration.
-const sizeAdvice = "use --bytes-per-token, with the size from docs/reference/models.md"
+const sizeAdvice = "record the model's traffic with kvtier trace record, which has its sizes, and omit --model-config"
 
 // modelConfig is a Hugging Face config.json. Model families use different keys for the same thing.
 type modelConfig map[string]any
@@ -51,28 +51,36 @@ var (
 
 	// The keys that this file reads, by the type of their value. A size is positive, and a count may be 0.
 	sizeKeys = strings.Fields(`
-		num_hidden_layers num_layers n_layer n_layers full_attention_interval attn_layer_period
+		num_hidden_layers num_layers n_layer n_layers
 		num_attention_heads n_head n_heads num_key_value_heads num_kv_heads multi_query_group_num
 		head_dim attention_head_dim kv_channels qk_head_dim v_head_dim kv_lora_rank`)
-	countKeys = strings.Fields(`num_kv_shared_layers attn_layer_offset qk_rope_head_dim qk_nope_head_dim`)
+	countKeys = strings.Fields(`num_kv_shared_layers qk_rope_head_dim qk_nope_head_dim`)
 	listKeys  = strings.Fields(`layer_types layers_block_type attn_type_list block_configs`)
-	otherKeys = strings.Fields(`hybrid_override_pattern linear_attn_config multi_query_attention quantization_config`)
+	otherKeys = strings.Fields(`hybrid_override_pattern multi_query_attention quantization_config`)
 
 	harmlessKey = regexp.MustCompile(`rope|norm|drop|bias|gate|scal(e|ing)|softcap|softmax|multiplier|temperature|` +
-		`_id$|label|expert|moe|mlp|intermediate|mtp|nextn|mamba|^linear_(num_)?(key|value)_head|^time_step|` +
+		`_id$|label|expert|moe|mlp|intermediate|mtp|nextn|` +
 		`_implementation|flash_attn|^(architectures|auto_map|use_cache|task_specific_params|max_window_layers|` +
-		`attention_chunk_size|decoder_sparse_step|mla_use_nope|attn_res_block_size|parallel_attn|clip_qkv|` +
+		`decoder_sparse_step|mla_use_nope|attn_res_block_size|parallel_attn|clip_qkv|` +
 		`query_pre_attn_scalar|vision_config|audio_config)$`)
 
 	// conventionalModel matches the model types for which an absent head size or number of KV heads follows from
 	// the other keys, apart from requiredKeys. Others, such as Gemma, have their own defaults.
 	conventionalModel = regexp.MustCompile(`^(|llama|mistral|mixtral|qwen2.*|gpt2|gptj|gpt_neox|gpt_bigcode|` +
 		`opt|bloom|falcon|phi3?|phimoe|olmo.*|granite.*|cohere2?|` +
-		`internlm2|starcoder2|stablelm|smollm3|jamba|nemotron-nas)$`)
+		`internlm2|starcoder2|stablelm|smollm3|nemotron-nas)$`)
 
-	// irregularModels have a larger cache than their keys say: two attention blocks in each layer, and twice the
-	// KV heads in sliding-window layers, respectively.
-	irregularModels = []string{"longcat_flash", "mimo_v2_flash"}
+	// irregularModels have a larger cache than their keys say, because each layer has two attention blocks.
+	irregularModels = []string{"longcat_flash"}
+
+	// Any of these keys, if it is set, shows windowed or recurrent layers. So do these model types, unless the
+	// configuration lists the kinds of its layers.
+	windowKey    = regexp.MustCompile(`sliding|window|chunk|local_attention|(^|_)swa(_|$)`)
+	recurrentKey = regexp.MustCompile(`mamba|ssm|^linear_|^time_step|^conv_|full_attention_interval|attn_layer_period`)
+	windowModel  = regexp.MustCompile(`^(gemma[2-9]|cohere2|gpt_oss|llama4|olmo3|exaone4|ministral$|granite_swa|` +
+		`mimo_v2|deepseek_v4)`)
+	recurrentModel = regexp.MustCompile(`hybrid|mamba|rwkv|^(jamba|zamba|bamba|falcon_h1|nemotron_h|qwen3_next|` +
+		`qwen3_5|qwen4|kimi_linear|recurrent_gemma|zaya|lfm2)`)
 
 	// nonFinite matches the numbers that Python writes, but JSON lacks.
 	nonFinite = regexp.MustCompile(`([:,\[]\s*)(-?Infinity|NaN)\b`)
@@ -85,22 +93,82 @@ var requiredKeys = []struct {
 	anyOf []string
 }{
 	{
-		regexp.MustCompile(`^(mistral|mixtral|qwen2.*|phimoe|granite_swa|starcoder2|stablelm|smollm3|jamba)$`),
+		regexp.MustCompile(`^(mistral|mixtral|qwen2.*|phimoe|starcoder2|stablelm|smollm3)$`),
 		[]string{"num_key_value_heads"},
 	},
 	{regexp.MustCompile(`^(falcon|gpt_bigcode)$`), []string{"multi_query"}},
-	{
-		regexp.MustCompile(`hybrid|^(jamba|qwen3_next|qwen3_5|qwen4|kimi_linear|recurrent_gemma|zaya)`),
-		[]string{"layer_types", "full_attention_interval", "attn_layer_period", "linear_attn_config"},
-	},
 }
 
-// storesKV says for each known kind of layer whether it stores keys and values for every token.
-var storesKV = map[string]bool{
-	"attention": true, "full_attention": true, "sliding_attention": true, "chunked_attention": true,
-	"linear_attention": false, "mamba": false, "conv": false, "moe": false, "mlp": false,
-	"*": true, "M": false, "E": false, "-": false, // in hybrid_override_pattern
-	"1": true, "0": false, // in attn_type_list
+// layerKind says what a layer keeps of a prefix.
+type layerKind int
+
+const (
+	unknownLayer layerKind = iota
+	fullAttention
+	windowed
+	recurrent
+	stateless
+)
+
+// kindsByName has the names by which configurations list their layers.
+var kindsByName = map[string]layerKind{
+	"attention": fullAttention, "full_attention": fullAttention,
+	"sliding_attention": windowed, "chunked_attention": windowed,
+	"linear_attention": recurrent, "mamba": recurrent, "conv": recurrent,
+	"moe": stateless, "mlp": stateless,
+	"*": fullAttention, "M": recurrent, "E": stateless, "-": stateless, // in hybrid_override_pattern
+	"1": fullAttention, "0": recurrent, // in attn_type_list
+}
+
+// checkDense fails if the model has windowed or recurrent layers. Their space depends on the engine's page sizes,
+// and on where it saves them.
+func (c modelConfig) checkDense() error {
+	name, listed := c.stringValue("model_type"), c.layerNames()
+	hasLayer := func(kind layerKind) bool {
+		return slices.ContainsFunc(listed, func(name string) bool { return kindsByName[name] == kind })
+	}
+
+	hasWindows, hasStates := hasLayer(windowed), hasLayer(recurrent)
+	if len(listed) == 0 {
+		hasWindows = windowModel.MatchString(name) || c.hasWindowKey()
+		hasStates = recurrentModel.MatchString(name) || c.hasKey(recurrentKey.MatchString)
+	}
+
+	// Falcon-H1 has a recurrent state beside the attention of each layer, whatever it calls them.
+	switch {
+	case hasStates || name == "falcon_h1":
+		return errors.New("the model has recurrent layers, whose states take no fixed size per token")
+	case hasWindows:
+		return errors.New("the model has sliding windows, whose pages take no fixed size per token")
+	}
+	return nil
+}
+
+// hasKey reports whether a key that matches has a value other than null, false or 0.
+func (c modelConfig) hasKey(matches func(key string) bool) bool {
+	for key, value := range c {
+		if value != nil && value != false && value != 0.0 && matches(key) {
+			return true
+		}
+	}
+	return false
+}
+
+// hasWindowKey reports whether a key gives some layers a window that is shorter than the longest prompt.
+func (c modelConfig) hasWindowKey() bool {
+	// Qwen's configurations name a window that they do not use.
+	isUsed, hasSwitch := c["use_sliding_window"].(bool)
+	isOff := !isUsed && (hasSwitch || strings.HasPrefix(c.stringValue("model_type"), "qwen"))
+	window, _ := c["sliding_window"].(float64)
+	longest, _ := c["max_position_embeddings"].(float64)
+	coversAll := longest > 0 && window >= longest
+
+	blocks, _ := c["block_configs"].([]any)
+	hasWindow := func(block any) bool { return attentionOf(block).hasKey(windowKey.MatchString) }
+	return slices.ContainsFunc(blocks, hasWindow) || c.hasKey(func(key string) bool {
+		isUnused := key == "max_window_layers" || (key == "sliding_window" && (isOff || coversAll))
+		return windowKey.MatchString(key) && !isUnused
+	})
 }
 
 // understands reports whether a key is either read here, with a value of the right type, or does not matter.
@@ -157,8 +225,8 @@ func (c modelConfig) checkKeys() error {
 	return nil
 }
 
-// layerKinds returns the kind of each layer, if a hybrid model lists them.
-func (c modelConfig) layerKinds() (kinds []string) {
+// layerNames returns the name of each layer's kind, if the model lists them.
+func (c modelConfig) layerNames() (kinds []string) {
 	for _, key := range []string{"layer_types", "layers_block_type", "attn_type_list"} {
 		if list, _ := c[key].([]any); len(list) > 0 {
 			for _, kind := range list {
@@ -173,42 +241,28 @@ func (c modelConfig) layerKinds() (kinds []string) {
 // attentionLayers returns the number of layers that compute keys and values for every token.
 func (c modelConfig) attentionLayers() (count int64, _ error) {
 	layers := c.firstNumber("num_hidden_layers", "num_layers", "n_layer", "n_layers")
-	if kinds := c.layerKinds(); len(kinds) > 0 {
-		if layers > 0 && layers != int64(len(kinds)) {
-			return 0, fmt.Errorf("the model has %d layers, but lists the kinds of %d", layers, len(kinds))
-		}
-		for _, kind := range kinds {
-			if stores, known := storesKV[kind]; !known {
-				return 0, fmt.Errorf("unknown kind of layer %q", kind)
-			} else if stores {
-				count++
-			}
-		}
-		return count, nil
+	listed := c.layerNames()
+	if len(listed) == 0 {
+		return layers, nil
 	}
 
-	if linear, ok := c["linear_attn_config"].(map[string]any); ok {
-		full, _ := linear["full_attn_layers"].([]any)
-		return int64(len(full)), nil
+	if layers > 0 && layers != int64(len(listed)) {
+		return 0, fmt.Errorf("the model has %d layers, but lists the kinds of %d", layers, len(listed))
 	}
-	if period := c.firstNumber("attn_layer_period"); period > 0 {
-		return (layers - c.firstNumber("attn_layer_offset") + period - 1) / period, nil
-	}
-	if interval := c.firstNumber("full_attention_interval"); interval > 0 {
-		return layers / interval, nil
-	}
-
-	for key := range c {
-		if strings.HasPrefix(key, "mamba") || strings.HasPrefix(key, "linear_") {
-			return 0, errors.New("the model has recurrent layers, but does not say which")
+	for _, name := range listed {
+		if kindsByName[name] == unknownLayer {
+			return 0, fmt.Errorf("unknown kind of layer %q", name)
+		}
+		if kindsByName[name] == fullAttention {
+			count++
 		}
 	}
-	return layers, nil
+	return count, nil
 }
 
 // valuesPerToken returns how many values all layers together store for one token, or 0 if keys are missing.
 func (c modelConfig) valuesPerToken() (int64, error) {
-	if err := c.checkKeys(); err != nil {
+	if err := cmp.Or(c.checkDense(), c.checkKeys()); err != nil {
 		return 0, err
 	}
 	layers, err := c.attentionLayers()
@@ -243,15 +297,21 @@ func (c modelConfig) valuesPerToken() (int64, error) {
 	return allKVHeads * (headDim + cmp.Or(c.firstNumber("v_head_dim"), headDim)), nil
 }
 
+// attentionOf returns the attention's settings from an entry of block_configs, or nil.
+func attentionOf(block any) modelConfig {
+	fields, _ := block.(map[string]any)
+	attention, _ := fields["attention"].(map[string]any)
+	return attention
+}
+
 // sumKVHeads adds up the KV heads in the block_configs of a Nemotron-NAS model. It returns 0 for another format.
 func sumKVHeads(blocks []any, heads int64) (sum int64) {
 	for _, block := range blocks {
-		fields, _ := block.(map[string]any)
-		attention, _ := fields["attention"].(map[string]any)
+		attention := attentionOf(block)
 		if attention["no_op"] == true || attention["replace_with_linear"] == true {
 			continue
 		}
-		group := modelConfig(attention).firstNumber("n_heads_in_group")
+		group := attention.firstNumber("n_heads_in_group")
 		if group == 0 {
 			return 0
 		}
@@ -275,9 +335,8 @@ func (c modelConfig) quantizesKV() bool {
 // that a Hugging Face config.json describes. kvDType overrides the model's data type unless it is ""
 // or "auto".
 //
-// Sliding-window layers count, because engines save their pages for every block. The state of
-// recurrent layers and the layers of a draft model do not count. A configuration that may have any other
-// effect on the size is an error.
+// The layers of a draft model do not count. A model with windowed or recurrent layers is an error, and so is a
+// configuration that may have any other effect on the size.
 func BytesPerToken(configJSON []byte, kvDType string) (int64, error) {
 	var outer modelConfig
 	if err := json.Unmarshal(nonFinite.ReplaceAll(configJSON, []byte("${1}null")), &outer); err != nil {

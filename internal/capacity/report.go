@@ -6,6 +6,7 @@ import (
 	"html/template"
 	"io"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -36,26 +37,42 @@ func (r *Report) Inputs() []string {
 		cluster += fmt.Sprintf(", spilling up to %s/s per node", units.FormatBytes(a.SpillBytes))
 	}
 
-	return []string{
-		fmt.Sprintf(
-			"trace: %s, %d requests in %v, blocks of %d tokens",
-			r.Trace,
-			r.Requests,
-			roundedDuration(r.Seconds),
-			a.BlockTokens,
-		),
-		fmt.Sprintf("model: %s per token, prefill at %.0f tokens/s per node", units.FormatBytes(a.BytesPerToken),
-			a.PrefillTokensPerSecond),
-		cluster,
-		fmt.Sprintf("per node: GPU load %s/s, NVMe read %s/s and write %s/s, network %s/s",
-			units.FormatBytes(a.GPULoadBytes), units.FormatBytes(a.DiskReadBytes),
-			units.FormatBytes(a.DiskWriteBytes), units.FormatBytes(a.NetworkBytes)),
+	lines := []string{fmt.Sprintf("trace: %s, %d requests in %v, blocks of %d tokens",
+		r.Trace, r.Requests, roundedDuration(r.Seconds), a.BlockTokens)}
+	if r.Observed != nil {
+		lines = append(lines, fmt.Sprintf("observed: a hit rate of %s; the engines' own caches give %s at every size",
+			formatPercent(r.Observed.HitRate), formatPercent(r.Observed.EngineHitRate)))
 	}
+	for _, m := range r.Models[:min(len(r.Models), maxListedModels)] {
+		lines = append(lines, fmt.Sprintf("model: %s (%s)", m, r.SizeOrigin))
+	}
+	if omitted := len(r.Models) - maxListedModels; omitted > 0 {
+		lines = append(lines, "and "+units.Count(omitted, "more model"))
+	}
+
+	prefill := "prefill: shown in tokens; for times, set --prefill-rate to what you have measured"
+	if r.hasRate() {
+		prefill = fmt.Sprintf("prefill: %.0f tokens/s per node (--prefill-rate)", a.PrefillTokensPerSecond)
+	}
+	return append(lines, cluster, prefill,
+		fmt.Sprintf("assumed per node: GPU load %s/s, NVMe read %s/s and write %s/s, network %s/s",
+			units.FormatBytes(a.GPULoadBytes), units.FormatBytes(a.DiskReadBytes),
+			units.FormatBytes(a.DiskWriteBytes), units.FormatBytes(a.NetworkBytes)))
 }
 
+const maxListedModels = 8
+
+// hasRate reports whether tokens can be converted to times.
+func (r *Report) hasRate() bool { return r.Assumptions.PrefillTokensPerSecond > 0 }
+
 // Header names the columns of Rows.
-func (*Report) Header() []string {
-	return []string{"RAM/node", "NVMe/node", "Hit rate", "GPU time saved", "NVMe writes/day", "Limiting stage"}
+func (r *Report) Header() []string {
+	saved, limit := "Tokens saved", "Busiest transfer"
+	if r.hasRate() {
+		saved = fmt.Sprintf("GPU time saved at %.0f tokens/s", r.Assumptions.PrefillTokensPerSecond)
+		limit = "Limiting stage"
+	}
+	return []string{"RAM/node", "NVMe/node", "Hit rate", "Prefill tokens", saved, "NVMe writes/day", limit}
 }
 
 // Rows returns one table row per point.
@@ -67,10 +84,14 @@ func (r *Report) Rows() (rows [][]string) {
 			writes = units.FormatBytes(int64(p.DiskWriteBytesPerDay))
 			limit += fmt.Sprintf(" (%.0f%% busy)", 100*p.Limit.Utilization)
 		}
+		saved := strconv.FormatInt(p.SavedTokens, 10)
+		if r.hasRate() {
+			saved = fmt.Sprintf("%v (%s)", roundedDuration(*p.SavedSeconds), formatPercent(*p.SavedFraction))
+		}
 
 		rows = append(rows, []string{
 			units.FormatBytes(p.RAMBytes), units.FormatBytes(p.NVMeBytes), formatPercent(p.HitRate),
-			fmt.Sprintf("%v (%s)", roundedDuration(p.SavedSeconds), formatPercent(p.SavedFraction)), writes, limit,
+			strconv.FormatInt(p.PrefillTokens, 10), saved, writes, limit,
 		})
 	}
 	return rows
@@ -78,7 +99,7 @@ func (r *Report) Rows() (rows [][]string) {
 
 // Conclusion says which size reaches the target, or why none does.
 func (r *Report) Conclusion() string {
-	best := "the best possible hit rate for this trace is " + formatPercent(r.BestHitRate)
+	best := "with unlimited space, the best possible hit rate for this trace is " + formatPercent(r.UnlimitedHitRate)
 	target := formatPercent(r.TargetHitRate)
 	switch {
 	case r.TargetHitRate == 0:
@@ -87,7 +108,7 @@ func (r *Report) Conclusion() string {
 		return fmt.Sprintf("smallest configuration that reaches %s: %s of RAM and %s of NVMe per node, with %s",
 			target, units.FormatBytes(r.Smallest.RAMBytes), units.FormatBytes(r.Smallest.NVMeBytes),
 			formatPercent(r.Smallest.HitRate))
-	case r.TargetHitRate > r.BestHitRate:
+	case r.TargetHitRate > r.UnlimitedHitRate:
 		return fmt.Sprintf("no cache can reach %s: %s", target, best)
 	}
 	return fmt.Sprintf("none of these sizes reaches %s; try larger ones: %s", target, best)
@@ -104,7 +125,7 @@ func (r *Report) WriteHTML(w io.Writer) error {
 		value func(*Point) float64
 	}{
 		{"Token hit rate (%)", func(p *Point) float64 { return 100 * p.HitRate }},
-		{"GPU time saved (% of prefill)", func(p *Point) float64 { return 100 * p.SavedFraction }},
+		{"Prefill (millions of tokens)", func(p *Point) float64 { return float64(p.PrefillTokens) / 1e6 }},
 		{"NVMe writes per node (TiB/day)", func(p *Point) float64 { return p.DiskWriteBytesPerDay / (1 << 40) }},
 	} {
 		svg, err := r.plot(plot.title, plot.value)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 from engine_vllm_child import BLOCK
-from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker, WrongPageError, specs
+from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker, WrongPageError, managers, specs
 
 from cluster import workload
 from cluster.cases import MODELS, Scenario
@@ -23,8 +23,10 @@ class _Layer(Layer):
     def config(self, kv_heads: int) -> Any:
         if self.kind != "mamba":
             return super().config(kv_heads)
-        shape = (BLOCK, 2 * self.head_size)
-        return specs.MambaSpec(block_size=BLOCK, shapes=(shape,), dtypes=(torch.float32,), mamba_cache_mode="align")
+        state = {"block_size": BLOCK, "shapes": ((BLOCK, 2 * self.head_size),), "dtypes": (torch.float32,)}
+        if not hasattr(managers.FullAttentionManager, "layer_config"):
+            return specs.MambaSpec(**state, mamba_cache_mode="align")
+        return managers.MambaManager.layer_config(specs.MambaSpec(**state), enable_prefix_caching=True)
 
 
 class _StampingWorker(SimulatedWorker):

@@ -6,41 +6,63 @@ import "github.com/kvtier/kvtier/tier/policy"
 // nodes know them, and the latest is evicted first.
 type borrowedBlocks struct {
 	history  policy.BorrowHistory
-	resident map[uint64]bool
-	order    []uint64 // the latest last; may list blocks that have since been adopted
+	resident map[uint64]int64 // the size of each
+	used     int64            // their sum
+	order    []uint64         // the latest last; may list blocks that have since been adopted
+}
+
+// borrowedBlock is a block that a request reads from a peer.
+type borrowedBlock struct {
+	key  uint64
+	size int64
+}
+
+func (b *borrowedBlocks) has(key uint64) bool { return b.resident[key] > 0 }
+
+func (b *borrowedBlocks) add(block borrowedBlock) {
+	b.used += block.size - b.resident[block.key]
+	b.resident[block.key] = block.size
+	b.order = append(b.order, block.key)
+}
+
+func (b *borrowedBlocks) remove(key uint64) {
+	b.used -= b.resident[key]
+	delete(b.resident, key)
 }
 
 // evict removes the latest block, and reports whether there was one.
 func (b *borrowedBlocks) evict() bool {
 	before := len(b.resident)
 	for len(b.order) > 0 && len(b.resident) == before {
-		delete(b.resident, b.order[len(b.order)-1])
+		b.remove(b.order[len(b.order)-1])
 		b.order = b.order[:len(b.order)-1]
 	}
 	return len(b.resident) < before
 }
 
 // adopts records a request's hit on a block that the node does not own, and reports whether the node now keeps it.
-func (c *cache) adopts(key uint64, promptBlocks int) bool {
-	isRepeated := c.borrowed.history.Add(key, policy.Borrow{Length: int32(promptBlocks)}, 1, c.capacity)
-	return isRepeated || c.borrowed.resident[key]
+func (c *cache) adopts(key uint64, promptBlocks int, size int64) bool {
+	isRepeated := c.borrowed.history.Add(key, policy.Borrow{Length: int32(promptBlocks)}, size, c.capacity)
+	return isRepeated || c.borrowed.has(key)
 }
 
 // borrow loads blocks into RAM in windows. On a full node, each window replaces the one before.
-func (n nodeCaches) borrow(keys []uint64, promptBlocks int) {
+func (n nodeCaches) borrow(blocks []borrowedBlock, promptBlocks int, blockSize int64) {
 	ram := n[0]
-	for len(keys) > 0 {
-		window := ram.capacity / policy.WindowDivisor
+	for len(blocks) > 0 {
+		limit := ram.capacity / policy.WindowDivisor
 		if len(n) == 1 {
-			window = policy.BorrowWindow(int64(promptBlocks), 1, ram.room(), ram.capacity)
+			limit = policy.BorrowWindow(int64(promptBlocks), blockSize, ram.room(), ram.capacity)
 		}
-		window = min(max(window, 1), int64(len(keys)))
+		count, size := 1, blocks[0].size
+		for ; count < len(blocks) && size+blocks[count].size <= limit; count++ {
+			size += blocks[count].size
+		}
 
-		ram.ensureRoom(window)
-		for _, key := range keys[:window] {
-			ram.borrowed.resident[key] = true
-			ram.borrowed.order = append(ram.borrowed.order, key)
+		ram.ensureRoom(size)
+		for _, block := range blocks[:count] {
+			ram.borrowed.add(block)
 		}
-		keys = keys[window:]
+		blocks = blocks[count:]
 	}
 }

@@ -11,7 +11,7 @@ import (
 // one node.
 type Cluster struct {
 	Nodes int // 1 to 1,024
-	// DiskCapacity gives each node a second cache of this many blocks, which sees the same accesses.
+	// DiskCapacity gives each node a second cache of this capacity, which sees the same accesses.
 	DiskCapacity int64
 	// Route picks the node that serves a request.
 	Route func(request int) int
@@ -23,18 +23,19 @@ type Cluster struct {
 	Pool *Pool
 }
 
-// ClusterResult is the result of ReplayCluster.
+// ClusterResult is the result of ReplayCluster. Its own amounts are sizes, and so numbers of blocks unless the
+// requests have Details.
 type ClusterResult struct {
 	Result
-	LocalHits, RemoteHits int64 // together they equal Hits
+	LocalHits, RemoteHits int64 // what the engines have loaded; without Details, together they equal Hits
 	DiskHits              int64 // hits that the source had only on disk
-	DiskWrites            int64 // blocks
-	Spilled               int64 // blocks handed to peers
+	DiskWrites            int64
+	Spilled               int64 // handed to peers
 }
 
 const maxClusterNodes = 1024
 
-// ReplayCluster is like Replay for a cluster with capacity blocks per node. With a directory, a
+// ReplayCluster is like Replay for a cluster with the given capacity per node. With a directory, a
 // block hits if any node has it. The serving node borrows it, and the source node records a hit
 // without knowing the request's length, as it would for a real peer fetch. The directory is always
 // up to date. The result is deterministic.
@@ -108,44 +109,55 @@ type clusterReplay struct {
 	sources []int // source node of each block, or -1
 }
 
+// servedRequest is a request while a node serves it. Its lengths are in blocks from the start of the chain.
+type servedRequest struct {
+	*Details
+	node        int
+	blocks      []uint64 // of its prompt and its reply
+	blockTokens int64
+	inputTokens int64
+
+	promptBlocks int
+	engineBlocks int   // that the engine has in its own cache
+	stored       int   // the prefix whose attention pages the engine or the cluster has
+	hits         int   // the prefix that the engine does not compute
+	hitTokens    int64 // the same, with a partial block
+}
+
+// loadSize returns the size that a request reads for block i of its hit.
+func (q *servedRequest) loadSize(i int) int64 {
+	endsWithWindow := q.hitTokens == int64(q.hits)*q.blockTokens
+	if endsWithWindow && i >= q.hits-q.neededWindows() {
+		return q.Attention + q.Window + q.State
+	}
+	return q.Attention
+}
+
 // serve replays one request on the given node.
 func (s *clusterReplay) serve(node int, request *Request) {
-	chain := s.trace.chain(request)
-	s.sources = s.sources[:0]
-	clear(s.load)
 	if s.pool != nil {
 		s.pool.startRequest(node, request)
 		defer s.pool.spillVictims()
 	}
 
-	// Find a source for each block. Only the blocks before the first miss count as hits.
-	inPrefix, hits, local := true, int64(0), int64(0)
-	for _, block := range chain {
-		source := s.findSource(node, block)
-		s.sources = append(s.sources, source)
-		if source >= 0 {
-			s.res.CachedBlocks++
-		}
-
-		inPrefix = inPrefix && source >= 0
-		if !inPrefix {
-			continue
-		}
-
-		hits++
-		if s.nodes[source].tierOf(block) > 0 {
-			s.res.DiskHits++
-		}
-		if source == node {
-			local++
-		} else {
-			s.load[source]++
-		}
+	chain := s.trace.chain(request)
+	q := &servedRequest{
+		Details:      request.details(),
+		node:         node,
+		blocks:       append(slices.Clip(chain), request.details().Reply...),
+		blockTokens:  s.trace.blockTokensOf(request),
+		inputTokens:  request.InputTokens,
+		promptBlocks: len(chain),
 	}
-
-	s.res.addRequest(&s.trace, request, chain, hits)
-	s.res.LocalHits += local
-	s.res.RemoteHits += hits - local
+	s.findHit(q)
+	s.res.addRequest(&s.trace, request, chain, int64(q.hits), q.hitTokens)
+	for i := q.engineBlocks; i < q.hits; i++ {
+		source, size := s.sources[i], q.loadSize(i)
+		if source >= 0 && s.nodes[source].tierOf(chain[i]) > 0 {
+			s.res.DiskHits += size
+		}
+		s.countLoad(q, source, size)
+	}
 
 	// Record the hits on the source nodes, which remain the owners. So do those of blocks that are computed again.
 	for i := range chain {
@@ -161,44 +173,102 @@ func (s *clusterReplay) serve(node int, request *Request) {
 		}
 	}
 
-	s.store(node, chain, int(hits))
+	windows := s.chooseWindows(q)
+	if q.IsHybrid() {
+		for _, c := range slices.Concat(s.nodes...) {
+			c.pass(chain[:q.hits], q.keptWindows())
+		}
+	}
+	s.store(q, windows)
+	s.savePartialBlock(q)
 }
 
-// store makes the serving node borrow or access each block of the current request.
-func (s *clusterReplay) store(node int, chain []uint64, hits int) {
-	caches := s.nodes[node]
-	isBorrowed := make([]bool, len(chain))
-	var borrowed []uint64
-	for i, block := range chain {
-		isBorrowed[i] = s.sources[i] >= 0 && caches.tierOf(block) < 0 && !caches[0].adopts(block, len(chain))
-		if isBorrowed[i] && i < hits {
-			borrowed = append(borrowed, block)
+// findHit finds a source for each block of a request, and how much of its prompt the engine need not compute.
+func (s *clusterReplay) findHit(q *servedRequest) {
+	s.sources = s.sources[:0]
+	clear(s.load)
+	q.engineBlocks = min(int(q.EngineTokens/q.blockTokens), q.promptBlocks)
+	q.stored = q.engineBlocks
+	for i, block := range q.blocks {
+		source := s.findSource(q.node, block)
+		s.sources = append(s.sources, source)
+		if source < 0 || i >= q.promptBlocks {
+			continue
+		}
+
+		// Only the blocks before the first miss are of use.
+		s.res.CachedBlocks++
+		if i == q.stored {
+			q.stored++
+			if source != q.node {
+				s.load[source]++
+			}
 		}
 	}
 
-	for i := range chain {
+	q.hits = q.stored
+	if q.IsHybrid() {
+		q.hits = s.resumable(q.blocks[:q.stored], q.engineBlocks, &q.Sizes)
+	}
+	q.hitTokens = max(int64(q.hits)*q.blockTokens, q.EngineTokens)
+	if source := s.usePartialBlock(q); source >= 0 {
+		s.countLoad(q, source, q.Attention+q.State)
+	}
+
+	hasSeenBlocks := int64(q.stored) >= q.SeenTokens/q.blockTokens
+	if q.FoundTokens > max(q.SeenTokens, q.hitTokens) && hasSeenBlocks {
+		q.hits, q.hitTokens = int(q.FoundTokens/q.blockTokens), q.FoundTokens
+	}
+}
+
+// countLoad counts what a request reads from a source. A block without one is older than the trace.
+func (s *clusterReplay) countLoad(q *servedRequest, source int, size int64) {
+	if source >= 0 && source != q.node {
+		s.res.RemoteHits += size
+	} else {
+		s.res.LocalHits += size
+	}
+}
+
+// store makes the serving node borrow or access each block of a request. It keeps those whose windows it gets.
+func (s *clusterReplay) store(q *servedRequest, windows []windowSave) {
+	caches := s.nodes[q.node]
+	isBorrowed := make([]bool, len(q.blocks))
+	var borrowed []borrowedBlock
+	for i, block := range q.blocks {
+		isOnPeer := s.sources[i] >= 0 && caches.tierOf(block) < 0 && windows[i] == noWindow
+		isBorrowed[i] = isOnPeer && !caches[0].adopts(block, q.promptBlocks, q.Attention)
+		if isBorrowed[i] && i >= q.engineBlocks && i < q.hits {
+			borrowed = append(borrowed, borrowedBlock{block, q.loadSize(i)})
+		}
+	}
+
+	for i := range q.blocks {
 		if !s.headFirst {
-			i = len(chain) - 1 - i
+			i = len(q.blocks) - 1 - i
 		}
 		if !isBorrowed[i] {
 			if s.pool != nil {
-				s.pool.noteCopy(node, chain[i])
+				s.pool.noteCopy(q.node, q.blocks[i])
 			}
 			for _, c := range caches {
-				c.access(chain, i, i > 0 && isBorrowed[i-1])
+				c.access(q.blocks, i, &q.Sizes, i > 0 && isBorrowed[i-1])
+				if windows[i] != noWindow {
+					c.addWindow(q.blocks[i], q.Window+q.State, windows[i])
+				}
 			}
 		}
 
 		// The load precedes the request's writes, which then replace the borrowed copies.
-		if i == hits-1 {
-			caches.borrow(borrowed, hits)
+		if i == q.hits-1 {
+			caches.borrow(borrowed, q.hits, q.Attention)
 		}
 	}
 }
 
 // findSource returns the node to read a block from, or -1.
 func (s *clusterReplay) findSource(node int, block uint64) int {
-	if s.nodes[node].tierOf(block) >= 0 || s.nodes[node][0].borrowed.resident[block] {
+	if s.nodes[node].tierOf(block) >= 0 || s.nodes[node][0].borrowed.has(block) {
 		return node
 	}
 	if s.Source == nil {

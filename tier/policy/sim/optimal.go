@@ -51,7 +51,7 @@ func Optimal(capacity int64, t Trace) Result {
 		}
 
 		firstAccess += len(chain)
-		res.addRequest(&t, request, chain, hits)
+		res.addRequest(&t, request, chain, hits, hits*t.BlockTokens)
 		for int64(len(h.Keys)) > capacity {
 			delete(cached, h.Keys[0].key)
 			h.Remove(0)

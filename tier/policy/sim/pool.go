@@ -12,8 +12,8 @@ import (
 
 // Pool configures the pooling of a Cluster.
 type Pool struct {
-	// SpillRate limits what each node spills, in blocks per second of the trace. With 0, nodes only evict
-	// duplicates first.
+	// SpillRate limits what each node spills, in units of capacity per second of the trace. With 0, nodes only
+	// evict duplicates first.
 	SpillRate float64
 }
 
@@ -50,7 +50,7 @@ type poolMember struct {
 
 	servedAt time.Duration // when the node last got a request
 
-	tokens     float64 // blocks that may be spilled
+	tokens     float64 // the size that may be spilled
 	refilledAt time.Duration
 }
 
@@ -88,6 +88,14 @@ func (p *pool) isHeldByPeer(m *poolMember, key uint64) bool {
 	return slices.ContainsFunc(p.members, func(other *poolMember) bool { return other != m && other.has(key) })
 }
 
+// isDuplicate reports whether a node other than m has all of a block that is worth keeping.
+func (p *pool) isDuplicate(m *poolMember, b *residentBlock) bool {
+	if b.window == 0 || b.isSuperseded {
+		return p.isHeldByPeer(m, b.key)
+	}
+	return slices.ContainsFunc(p.members, func(other *poolMember) bool { return other != m && other.hasWindow(b.key) })
+}
+
 // noteCopy is called before a node stores a block, which makes duplicates of all copies if there are others.
 func (p *pool) noteCopy(node int, key uint64) {
 	if m := p.members[node]; m.has(key) || !p.isHeldByPeer(m, key) {
@@ -119,7 +127,7 @@ func (p *pool) evict(m *poolMember) bool {
 		m.duplicates = m.duplicates[1:]
 		id, isResident := m.ids[key]
 		switch {
-		case !isResident || !p.isHeldByPeer(m, key):
+		case !isResident || !p.isDuplicate(m, &m.blocks[id]):
 		case policy.IsCold(p.now-m.blocks[id].usedAt, p.horizonOf(m)):
 			m.remove(id)
 			return true
@@ -132,7 +140,7 @@ func (p *pool) evict(m *poolMember) bool {
 	if !ok {
 		return false
 	}
-	if b := m.blocks[id]; p.SpillRate > 0 && !b.spilledIn {
+	if b := m.blocks[id]; p.SpillRate > 0 && !b.spilledIn && !b.isPartial {
 		if len(m.victims) == 0 {
 			p.spilling = append(p.spilling, m)
 		}
@@ -149,7 +157,7 @@ func (p *pool) spillVictims() {
 		victims := from.victims
 		p.spilling, from.victims = p.spilling[1:], nil
 
-		burst := float64(from.capacity/reserveDivisor + 1)
+		burst := float64(from.capacity/reserveDivisor + victims[0].size + victims[0].window)
 		from.tokens = min(burst, from.tokens+p.SpillRate*(p.now-from.refilledAt).Seconds())
 		from.refilledAt = p.now
 
@@ -164,19 +172,21 @@ func (p *pool) spillVictims() {
 		}
 
 		for i, b := range slices.Backward(victims) {
-			withinRate := !p.timed || from.tokens >= 1
+			size := b.size + b.window
+			withinRate := !p.timed || from.tokens >= float64(size)
 			if takers[i] != nil && withinRate && !from.has(b.key) && !p.isHeldByPeer(from, b.key) {
-				from.tokens--
-				p.res.Spilled++
+				from.tokens -= float64(size)
+				p.res.Spilled += size
 				takers[i].receive(b)
 			}
 		}
 	}
 }
 
-// receive stores a spilled block.
+// receive stores a spilled block. As in the daemon, what was known about its window does not move with it.
 func (m *poolMember) receive(b residentBlock) {
 	b.spilledIn = true
+	b.isSuperseded, b.isBeforeBranch, b.children = false, false, 0
 	m.insert(b, policy.Access{
 		Key: b.key, Weight: 1, Position: b.position, Uses: b.hits, Backdated: true,
 	})
@@ -198,7 +208,7 @@ func (p *pool) admits(m, from *poolMember, b residentBlock) bool {
 	}
 
 	// Borrowed blocks beyond the reserve count as free space, of which the daemon keeps another reserve.
-	hasRoom := m.room() > 0 || int64(len(m.borrowed.resident)) > 2*m.capacity/reserveDivisor
+	hasRoom := m.room() >= b.size+b.window || m.borrowed.used > 2*m.capacity/reserveDivisor
 	return hasRoom || policy.IsColder(p.horizonOf(m), p.now-m.servedAt, p.horizonOf(from))
 }
 

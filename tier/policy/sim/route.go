@@ -14,6 +14,9 @@ const (
 	// RoutePrefix sends a request to the node that served most of its prompt before, if that is more
 	// than half of it. Other requests go to the nodes in turn.
 	RoutePrefix = "prefix"
+	// RouteRecorded sends a request to the node that its Recording names. It is not among the Routes, because
+	// other traces cannot use it.
+	RouteRecorded = "recorded"
 )
 
 // Routes returns the supported routing strategies.
@@ -29,6 +32,10 @@ func NewRoute(name string, nodes int, seed uint64, requests []Request) (func(req
 		return func(i int) int { return i % nodes }, nil
 	case RoutePrefix:
 		return prefixRoute(nodes, requests), nil
+	case RouteRecorded:
+		if !slices.ContainsFunc(requests, func(r Request) bool { return r.Recording == nil }) {
+			return func(i int) int { return requests[i].Recording.Node % nodes }, nil
+		}
 	}
 	return nil, fmt.Errorf("route %q: want one of %s", name, strings.Join(Routes(), ", "))
 }

@@ -13,7 +13,6 @@ import (
 	"io"
 	"math"
 	"slices"
-	"time"
 
 	"github.com/kvtier/kvtier/tier/policy"
 )
@@ -26,6 +25,10 @@ type Request struct {
 	Blocks       []uint64 `json:"hash_ids"`     // prompt blocks; equal ids mean equal prefixes
 	BlockTokens  int64    `json:"block_tokens"` // 0 if the trace does not state it
 	InSeconds    bool     `json:"-"`            // Timestamp was converted from seconds
+
+	Recording     *Recording `json:"-"` // nil unless a node of release 0.4 or later has recorded the line
+	IsFromOneNode bool       `json:"-"` // a node of release 0.3 has recorded it
+	Details       *Details   `json:"-"` // optional; only ReplayCluster reads it
 
 	session string // as JSON; empty if the trace names none
 	parent  string // the session that the request continues, if each turn has its own name
@@ -101,6 +104,8 @@ func parseRequest(text []byte) (Request, error) {
 		ConversationID *json.RawMessage `json:"conversation_id"`
 		Delay          *float64         `json:"delay"`
 		BlockSize      int64            `json:"block_size"`
+		Tenant         *json.RawMessage `json:"tenant"`
+		SpanBytes      *json.RawMessage `json:"span_bytes"`
 	}
 	line.InputTokens, line.Timestamp = -1, math.NaN() // unchanged if they are absent
 	if err := json.Unmarshal(text, &line); err != nil {
@@ -113,6 +118,17 @@ func parseRequest(text []byte) (Request, error) {
 			return Request{}, fmt.Errorf("hash_ids: %w", err)
 		}
 	}
+
+	// Other traces may use the names of a recording's fields for something else.
+	if line.SpanBytes != nil {
+		if err := json.Unmarshal(text, &r.Recording); err != nil {
+			return Request{}, err
+		}
+		if err := r.Recording.check(&r); err != nil {
+			return Request{}, err
+		}
+	}
+	r.IsFromOneNode = r.Recording == nil && line.Tenant != nil && r.BlockTokens > 0
 
 	r.BlockTokens = cmp.Or(r.BlockTokens, line.BlockSize)
 	if name := cmp.Or(line.SessionID, line.ConversationID, line.Session, line.ChatID); name != nil {
@@ -224,10 +240,18 @@ type Trace struct {
 	FullBlocksOnly bool      // ignore a prompt's partial last block
 }
 
+// blockTokensOf returns the size of a request's blocks. Requests with Details may be for different models.
+func (t *Trace) blockTokensOf(r *Request) int64 {
+	if r.Details != nil && r.BlockTokens > 0 {
+		return r.BlockTokens
+	}
+	return t.BlockTokens
+}
+
 // chain returns the request's cacheable blocks.
 func (t *Trace) chain(r *Request) []uint64 {
 	n := int64(len(r.Blocks))
-	if t.FullBlocksOnly && n > 0 && r.InputTokens < n*t.BlockTokens {
+	if t.FullBlocksOnly && n > 0 && r.InputTokens < n*t.blockTokensOf(r) {
 		n--
 	}
 	return r.Blocks[:n]
@@ -245,18 +269,17 @@ type Result struct {
 	Evicted        int64
 }
 
-// addRequest counts a request whose cached prefix is hits blocks long.
-func (r *Result) addRequest(t *Trace, request *Request, chain []uint64, hits int64) {
+// addRequest counts a request whose cached prefix has hits whole blocks, and hitTokens tokens.
+func (r *Result) addRequest(t *Trace, request *Request, chain []uint64, hits, hitTokens int64) {
 	r.Requests++
 	r.Blocks += int64(len(chain))
 	r.Hits += hits
 	r.InputTokens += request.InputTokens
-	tokens := min(hits*t.BlockTokens, request.InputTokens)
-	r.HitTokens += tokens
+	r.HitTokens += min(hitTokens, request.InputTokens)
 	if hits > 0 && hits < int64(len(chain)) {
-		tokens = min(hits*t.BlockTokens+t.BlockTokens/2, request.InputTokens)
+		hitTokens += t.blockTokensOf(request) / 2
 	}
-	r.SubblockTokens += tokens
+	r.SubblockTokens += min(hitTokens, request.InputTokens)
 }
 
 // Rate returns part/whole, rounded half to even at four decimals, or 0 if whole is 0.
@@ -306,133 +329,14 @@ func Replay(name string, capacity int64, t Trace) (Result, error) {
 			}
 		}
 
-		res.addRequest(&t, request, chain, hits)
+		res.addRequest(&t, request, chain, hits, hits*t.BlockTokens)
 		for j := range chain {
 			if !policy.HeadFirst(name) {
 				j = len(chain) - 1 - j
 			}
-			c.access(chain, j, false /* followsBorrowed */)
+			c.access(chain, j, &plainDetails.Sizes, false /* followsBorrowed */)
 		}
 	}
 	res.Evicted = c.evicted
 	return res, nil
-}
-
-// cache simulates a tier without page data.
-type cache struct {
-	policy   *policy.Policy
-	capacity int64
-	ids      map[uint64]policy.ID // resident blocks
-	blocks   []residentBlock      // by ID
-	free     []policy.ID
-	evicted  int64
-	inserted int64
-	borrowed borrowedBlocks
-
-	makeRoom func() bool   // evicts one block, and reports whether there was one
-	now      time.Duration // advances only in a pool
-}
-
-// residentBlock describes a cached block.
-type residentBlock struct {
-	key, parent uint64 // the head of a chain is its own parent
-
-	// Only a pool reads these.
-	usedAt    time.Duration
-	position  int32
-	hits      uint8
-	spilledIn bool // and not hit since
-}
-
-func newCache(name string, capacity int64) (*cache, error) {
-	if capacity < 1 {
-		return nil, fmt.Errorf("capacity %d: want at least 1", capacity)
-	}
-
-	c := &cache{capacity: capacity, ids: make(map[uint64]policy.ID)}
-	c.makeRoom = c.evictVictim
-	c.borrowed.resident = map[uint64]bool{}
-	parentOf := func(id policy.ID) (policy.ID, bool) {
-		parent, ok := c.ids[c.blocks[id].parent]
-		return parent, ok
-	}
-
-	var err error
-	c.policy, err = policy.New(name, &policy.Blocks{Parent: parentOf})
-	return c, err
-}
-
-func (c *cache) has(key uint64) bool {
-	_, ok := c.ids[key]
-	return ok
-}
-
-// access hits or inserts block i of a chain, then evicts down to the capacity.
-func (c *cache) access(chain []uint64, i int, followsBorrowed bool) {
-	key, parent := chain[i], chain[max(i-1, 0)]
-	a := policy.Access{Key: key, Weight: 1, Position: int32(i), Length: int32(len(chain))}
-	if id, ok := c.ids[key]; ok {
-		c.hit(id, a)
-		return
-	}
-
-	if followsBorrowed {
-		a.Prefix = policy.PrefixOnPeer
-	} else if i > 0 && !c.has(parent) {
-		a.Prefix = policy.PrefixLost
-	}
-	c.insert(residentBlock{key: key, parent: parent, position: a.Position, usedAt: c.now}, a)
-}
-
-// hit counts a use of a resident block.
-func (c *cache) hit(id policy.ID, a policy.Access) {
-	b := &c.blocks[id]
-	b.usedAt, b.hits, b.spilledIn = c.now, min(b.hits, math.MaxUint8-1)+1, false
-	a.UsedAt = uint32(b.usedAt.Milliseconds())
-	c.policy.Hit(id, a)
-}
-
-// insert adds a block, then evicts down to the capacity.
-func (c *cache) insert(b residentBlock, a policy.Access) {
-	var id policy.ID
-	if n := len(c.free); n > 0 {
-		id = c.free[n-1]
-		c.free = c.free[:n-1]
-	} else {
-		id = policy.ID(len(c.blocks))
-		c.blocks = append(c.blocks, residentBlock{})
-	}
-
-	c.ids[b.key], c.blocks[id] = id, b
-	a.UsedAt = uint32(b.usedAt.Milliseconds())
-	c.policy.Insert(id, a)
-	c.inserted++
-	delete(c.borrowed.resident, b.key)
-	c.ensureRoom(0)
-}
-
-// room returns the number of free blocks.
-func (c *cache) room() int64 { return c.capacity - c.policy.Used() - int64(len(c.borrowed.resident)) }
-
-// ensureRoom evicts until the given number of blocks is free.
-func (c *cache) ensureRoom(blocks int64) {
-	for c.room() < blocks && (c.borrowed.evict() || c.makeRoom()) {
-	}
-}
-
-// evictVictim is the default makeRoom.
-func (c *cache) evictVictim() bool {
-	victim, ok := c.policy.Victim(0, nil)
-	if ok {
-		c.remove(victim)
-	}
-	return ok
-}
-
-// remove evicts a block.
-func (c *cache) remove(id policy.ID) {
-	c.policy.Evict(id)
-	delete(c.ids, c.blocks[id].key)
-	c.free = append(c.free, id)
-	c.evicted++
 }

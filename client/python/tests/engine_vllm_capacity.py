@@ -1,0 +1,237 @@
+"""Compares `kvtier trace record` and `kvtier capacity` with what vLLM's schedulers compute over three real nodes.
+
+Each case runs round-robin at one size, which is recorded, and again at twice that size. The recording must have a line
+for each request that looked something up, and must predict the prefill of both runs. Run with -s to see the figures.
+
+No lookup names the tokens after a prompt's last whole block, so they count on neither side.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import itertools
+import json
+import os
+import random
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import engine_vllm_hybrid_prefill as kimi
+import pytest
+import transformers as hf
+from engine_vllm_child import BLOCK
+from launcher import BINARY, ROOT
+
+from kvtier._integration import saver
+from kvtier.vllm import windows
+
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(ROOT / "bench/scripts")
+    patch.syspath_prepend(ROOT / "examples")
+    from cluster import replay, systems, workload
+    from cluster.cases import Scenario
+
+MAX_DENSE_ERROR, MAX_HYBRID_ERROR = 0.15, 0.25
+
+
+@contextlib.contextmanager
+def three_nodes(scenario: Scenario, disks: bool = False) -> Iterator[systems.Kvtier]:
+    """Start the nodes of `make bench-cluster`, and undo its changes to the connector afterwards."""
+    with pytest.MonkeyPatch.context() as restore, tempfile.TemporaryDirectory(prefix="kvt") as directory:
+        restore.setattr(saver, "_RESERVE_TIMEOUT", saver._RESERVE_TIMEOUT)
+        for name in ("LONG_PREFILL_TOKENS", "QUESTION_TOKENS"):
+            restore.setattr(windows, name, getattr(windows, name))
+        with contextlib.closing(systems.Kvtier(scenario, Path(directory), str(BINARY), disks)) as system:
+            yield system
+
+
+@contextlib.contextmanager
+def recording(system: systems.Kvtier, engines: list[Any], path: Path) -> Iterator[None]:
+    """Record the cluster from one node, and check that the file has a line for each request that looks something up."""
+    looked_up: list[set[str]] = []
+    for engine in engines:
+        looked_up.append(set())
+        observe_lookups(engine.connector_scheduler, looked_up[-1])
+
+    command = system._command("trace", "record", str(path), "--duration=1h")
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr.readline().startswith("recording")
+            yield
+            deadline = time.monotonic() + 60
+            while path.read_text().count("\n") < sum(map(len, looked_up)) and time.monotonic() < deadline:
+                time.sleep(0.1)
+        finally:
+            process.send_signal(signal.SIGINT)
+        assert process.stderr.read() == f"recorded {sum(map(len, looked_up))} requests from 3 nodes\n"
+
+    by_node = collections.Counter(json.loads(line)["node"] for line in path.read_text().splitlines())
+    assert sorted(by_node.values()) == sorted(map(len, looked_up))
+
+
+def observe_lookups(scheduler: Any, requests: set[str]) -> None:
+    """Add the ID of each request for which the connector's scheduler side starts a match."""
+    match_tokens = scheduler._match_tokens
+
+    def observed(request: Any, computed: int) -> int | None:
+        tokens = match_tokens(request, computed)
+        if scheduler._requests[request.request_id].match is not None:
+            requests.add(request.request_id)
+        return tokens
+
+    scheduler._match_tokens = observed
+
+
+# Runs a case on the nodes, records it if there is a path, and returns the tokens that the engines have computed.
+Run = Callable[[systems.Kvtier, Path | None], int]
+
+
+def check_prediction(run: Run, scenario: Scenario, max_error: float, directory: Path, disks: bool = False) -> None:
+    """Record a run, and compare the predictions from that with it and with a run at twice the size."""
+    trace, computed, errors = directory / "trace.jsonl", [], []
+    for factor in (1, 2):
+        larger = replace(scenario, blocks=factor * scenario.blocks, ram_blocks=factor * scenario.ram_blocks)
+        with three_nodes(larger, disks) as system:
+            computed.append(run(system, trace if factor == 1 else None))
+
+        # Only the sizes are given. The model, the nodes and the routing come from the recording.
+        output = subprocess.check_output([BINARY, "capacity", f"--trace={trace}", *system._sizes, "--output=json"])
+        report = json.loads(output)
+        predicted, new = report["points"][0]["prefill_tokens"], report["input_tokens"] * (1 - report["best_hit_rate"])
+        errors.append(predicted / computed[-1] - 1)
+        print(
+            f"\n{directory.name} {' '.join(system._sizes)}: {report['requests']} requests computed {computed[-1]} "
+            f"tokens, {computed[-1] / new:.2f} times the new ones; predicted {predicted}, {errors[-1]:+.1%}"
+        )
+
+    assert max(map(abs, errors)) <= max_error
+    assert computed[0] > (1 + max_error) * computed[1], "the size hardly matters, so the case proves little"
+
+
+def agent_requests(trace: str, scenario: Scenario) -> list[workload.Request]:
+    """Return requests as the benchmark scales them, but only those that add a block."""
+    if trace == "public":
+        if "KVTIER_TRACES" not in os.environ:
+            pytest.skip("needs the public traces")
+        trace = str(Path(os.environ["KVTIER_TRACES"], "agent_trace.jsonl.gz"))
+    else:
+        trace = "agent"
+
+    kept: list[workload.Request] = []
+    indexes: dict[int | None, int | None] = {None: None}
+    for index, request in enumerate(workload.build(workload.read_trace(str(BINARY), trace), scenario, 1)):
+        if request.new_blocks:
+            indexes[index] = len(kept)
+            kept.append(replace(request, follows=indexes[request.follows], reply_tokens=1))
+    return kept
+
+
+_DENSE = Scenario(blocks=512, ram_blocks=128, engine_blocks=256, copies=2, warm_up=0, requests=1200, in_flight=4)
+_WINDOWED = replace(_DENSE, model="windowed", blocks=700, engine_blocks=400, copies=1, requests=700, in_flight=2)
+_RECURRENT = replace(_DENSE, model="recurrent", blocks=600, engine_blocks=300)
+
+
+@pytest.mark.parametrize(
+    ("trace", "scenario", "variant"),
+    [
+        pytest.param("public", _DENSE, "", id="dense-public"),
+        pytest.param("public", _WINDOWED, "", id="windowed-public"),
+        pytest.param("public", _RECURRENT, "", id="recurrent-public"),
+        pytest.param("generated", replace(_DENSE, requests=800), "warm", id="dense-generated-warm"),
+        pytest.param("generated", replace(_WINDOWED, requests=500), "disks", id="windowed-generated-disks"),
+    ],
+)
+def test_agents(trace: str, scenario: Scenario, variant: str, tmp_path: Path) -> None:
+    """A warm recording begins after a third of the requests, when the caches have much that it never sees saved."""
+    requests = agent_requests(trace, scenario)
+    unrecorded = len(requests) // 3 if variant == "warm" else 0
+
+    def run(system: systems.Kvtier, path: Path | None) -> int:
+        with contextlib.closing(replay._Servers(system)) as servers:
+            servers.serve(requests[:unrecorded])
+            before = servers.totals()["prefill_tokens"]
+            time.sleep(0.5 if unrecorded else 0)  # for the last reports of lookups
+            with recording(system, servers.engines, path) if path else contextlib.nullcontext():
+                servers.serve(requests[unrecorded:])
+            totals = servers.totals()
+        assert not totals["timeouts"], "the machine is too busy"
+        return totals["prefill_tokens"] - before - sum(request.tail_tokens for request in requests[unrecorded:])
+
+    max_error = MAX_DENSE_ERROR if scenario.model == "dense" else MAX_HYBRID_ERROR
+    check_prediction(run, scenario, max_error, tmp_path, disks=variant == "disks")
+
+
+Turn = tuple[int, int, int]  # the conversation, the tokens that the turn adds to its history, and those of its reply
+
+
+def chats(conversations: int, turns: int, lengths: Callable[[random.Random, int], tuple[int, int]]) -> list[Turn]:
+    """Interleave conversations at random. lengths returns a turn's two lengths, given its number."""
+    rng, done = random.Random(1), collections.Counter[int]()
+    order = list(range(conversations)) * turns
+    rng.shuffle(order)
+    result = []
+    for conversation in order:
+        result.append((conversation, *lengths(rng, done[conversation])))
+        done[conversation] += 1
+    return result
+
+
+def converse(engines: list[Any], turns: list[Turn], hash_tokens: int, keeps_replies: bool = True) -> int:
+    """Send the turns to the engines in turn, and return the computed tokens that a lookup could have found."""
+    rng, computed = random.Random(2), 0
+    histories, answered = collections.defaultdict[int, list[int]](list), collections.defaultdict[int, float](float)
+    for engine, (conversation, added, reply) in zip(itertools.cycle(engines), turns):
+        time.sleep(max(answered[conversation] + systems.Kvtier.turn_pause - time.monotonic(), 0))
+        prompt = histories[conversation] + rng.choices(range(500), k=added)
+        request = engine.add(prompt, reply)
+        sequences = engine.workers[0].sequences
+        engine.step_until(lambda: request.request_id in sequences)  # noqa: B023
+        cached = sequences[request.request_id].computed
+        engine.drain()
+
+        computed += (len(prompt) - 1) // hash_tokens * hash_tokens - cached
+        histories[conversation] = list(request.all_token_ids) if keeps_replies else prompt
+        answered[conversation] = time.monotonic()
+    return computed
+
+
+@pytest.mark.parametrize("keeps_replies", [True, False], ids=["replies-return", "replies-dropped"])
+def test_dense_chats(keeps_replies: bool, tmp_path: Path) -> None:
+    """Replies take more space than the questions, although no lookup names them before they return."""
+    turns = chats(20, 7, lambda rng, turn: (rng.randint(BLOCK, (2 if turn else 8) * BLOCK), 2 * BLOCK))
+
+    def run(system: systems.Kvtier, path: Path | None) -> int:
+        with contextlib.closing(replay._Servers(system)) as servers:
+            with recording(system, servers.engines, path) if path else contextlib.nullcontext():
+                computed = converse(servers.engines, turns, BLOCK, keeps_replies)
+            return computed - servers.totals()["audit_tokens"]
+
+    blocks = 96 if keeps_replies else 64
+    scenario = replace(_DENSE, blocks=blocks, page_bytes=64 << 10, engine_blocks=130)
+    check_prediction(run, scenario, MAX_DENSE_ERROR, tmp_path)
+
+
+def test_kimi_with_partial_blocks(tmp_path: Path) -> None:
+    """Kimi-K3's geometry on two ranks, in which the states of a prompt take three times a page of attention."""
+    model = tmp_path / "model"
+    hf.LlamaConfig(architectures=["LlamaForCausalLM"], max_position_embeddings=kimi.MAX_TOKENS).save_pretrained(model)
+    turns = chats(24, 8, lambda rng, turn: (rng.randint(8, 80) if turn else rng.randint(400, 1500), rng.randint(2, 8)))
+
+    def run(system: systems.Kvtier, path: Path | None) -> int:
+        with contextlib.ExitStack() as stack:
+            start = kimi.Replay(str(model), [])._engine
+            engines = [stack.enter_context(start(str(node.socket))) for node in system._nodes]
+            for engine in engines:
+                engine.wait_attached()
+            if path:
+                stack.enter_context(recording(system, engines, path))
+            return converse(engines, turns, hash_tokens=2)
+
+    check_prediction(run, replace(_RECURRENT, blocks=120, page_bytes=kimi.PAGE_BYTES), MAX_HYBRID_ERROR, tmp_path)
