@@ -133,6 +133,9 @@ func (r *release) testInstall(t *testing.T) {
 	t.Log(r.follow(t, "kvtier-voter -- kvtier health"))
 }
 
+// nodeRow matches a row of "kvtier nodes", but no line such as "gpu-1: a problem" below the table.
+var nodeRow = regexp.MustCompile(`(?m)^(gpu|kvtier-voter)-\d+  .*`)
+
 // checkMembers checks that the cluster is healthy, has exactly one node on each GPU server, and that the
 // right nodes vote.
 func (r *release) checkMembers(t *testing.T) {
@@ -144,7 +147,7 @@ func (r *release) checkMembers(t *testing.T) {
 
 	await(t, fmt.Sprint("the members are ", wantMembers, ", and the voters ", wantVoters), func() bool {
 		var members, voters []string
-		for _, row := range regexp.MustCompile(`(?m)^(gpu|kvtier-voter)-\d.*`).FindAllString(r.kvtier(t, "nodes"), -1) {
+		for _, row := range nodeRow.FindAllString(r.kvtier(t, "nodes"), -1) {
 			cells := regexp.MustCompile("  +").Split(row, -1)
 			members = append(members, cells[0])
 			if cells[4] == "yes" {
