@@ -24,6 +24,13 @@ const (
 	HashSGLang     = "sglang/sha256"
 )
 
+// LookupsHavePositions reports whether the engine of this layout says where in a prompt its lookups begin. SGLang
+// gives a storage backend only the keys that its own cache lacks, so that adapter begins every lookup at 0.
+func (l *Layout) LookupsHavePositions() bool {
+	isSGLang := strings.HasPrefix(l.EngineLayout, "sglang-")
+	return !isSGLang || strings.Contains(l.EngineLayout, "/linker/")
+}
+
 // SplitHashAlgorithm returns the name of the layout's hash algorithm, and the comma-separated tokens
 // that stand for images, video or audio, which may follow it.
 func (l *Layout) SplitHashAlgorithm() (name, mediaTokens string) {

@@ -66,7 +66,7 @@ type Config struct {
 	SaltShare float64
 
 	// PrefillRate, in tokens per second, is used to estimate Traffic.PrefillSavedSeconds for
-	// engines that do not report their own rate (default: DefaultPrefillRate).
+	// engines that do not report their own rate. With 0, their hits add no time to it.
 	PrefillRate float64
 
 	Logger *slog.Logger // receives state changes; optional
@@ -80,7 +80,6 @@ const (
 	DefaultPolicy       = policy.Default
 	DefaultFlushDelay   = 10 * time.Second
 	DefaultReadDepth    = 32
-	DefaultPrefillRate  = 10_000
 	DefaultBytesPerPeer = 4 << 20
 )
 
@@ -112,7 +111,6 @@ func (c Config) withDefaults() (Config, error) {
 	c.FlushDelay = cmp.Or(c.FlushDelay, DefaultFlushDelay)
 	c.IncompleteTimeout = cmp.Or(c.IncompleteTimeout, time.Minute)
 	c.SaltShare = cmp.Or(c.SaltShare, DefaultSaltShare)
-	c.PrefillRate = cmp.Or(c.PrefillRate, DefaultPrefillRate)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

@@ -22,6 +22,7 @@ type namespace struct {
 	numParts       int
 	allParts       paging.PartSet
 	simpleLayout   bool     // one page per block and part, and no sliding window
+	hasPositions   bool     // Layout.LookupsHavePositions
 	step           int      // Layout.ChainStep
 	prefixStep     int      // Layout.PrefixStep
 	pageBytes      []uint32 // page size by part
@@ -45,8 +46,8 @@ type namespace struct {
 
 	writtenParts paging.PartSet // the parts that engines write to this node; other nodes may get the rest
 
-	counters    *Traffic // shared by the namespaces of its model; nil until the first read or write
-	prefillRate float64  // tokens per second, as an engine last reported it; 0 if unknown
+	stats       *modelStats // shared by the namespaces of its model; nil until the first read or write
+	prefillRate float64     // tokens per second, as an engine last reported it; 0 if unknown
 
 	misses missLog
 
@@ -74,6 +75,7 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 		numParts:     len(ns.Layout.Parts),
 		allParts:     ns.Layout.AllParts(),
 		simpleLayout: true,
+		hasPositions: ns.Layout.LookupsHavePositions(),
 		step:         ns.Layout.ChainStep(),
 		prefixStep:   ns.Layout.PrefixStep(),
 

@@ -20,18 +20,18 @@ type tenant struct {
 
 	grants      tenantGrants
 	namespaces  paging.NamespaceUsage
-	newest      map[string]*namespace // by model: the one that was registered last
-	traffic     map[string]*Traffic   // by ModelName
-	useReports  atomic.Int32          // see reportUse
-	passReports atomic.Int32          // likewise for reportPassLocked
-	prefetches  int64                 // number of prefetches that are still loading
-	handovers   container.List        // see handover.go; oldest first
-	uploadHolds container.List        // likewise
-	mirrorHolds container.List        // see mirror.go; least recently renewed first
-	uploadsLag  bool                  // a hold has expired, and the upload queue has not been empty since
-	watcher     PresenceWatcher       // may be nil
-	borrows     policy.BorrowHistory  // see borrow.go
-	refetches   refetchQueue          // see refetch.go
+	newest      map[string]*namespace  // by model: the one that was registered last
+	models      map[string]*modelStats // by ModelName
+	useReports  atomic.Int32           // see reportUse
+	passReports atomic.Int32           // likewise for reportPassLocked
+	prefetches  int64                  // number of prefetches that are still loading
+	handovers   container.List         // see handover.go; oldest first
+	uploadHolds container.List         // likewise
+	mirrorHolds container.List         // see mirror.go; least recently renewed first
+	uploadsLag  bool                   // a hold has expired, and the upload queue has not been empty since
+	watcher     PresenceWatcher        // may be nil
+	borrows     policy.BorrowHistory   // see borrow.go
+	refetches   refetchQueue           // see refetch.go
 
 	exclusiveEngines int // see engines.go
 }
@@ -183,7 +183,7 @@ func (t *namespaceTable) ensureTenant(name string) *tenant {
 	added.grants.ends = GrantEnds{}
 	added.grants.bySalt = map[SaltHash]grantCost{}
 	added.grants.pagesByLargestSlot = map[int64]int64{}
-	added.traffic = map[string]*Traffic{}
+	added.models = map[string]*modelStats{}
 	t.tenants = append(t.tenants, added)
 	t.catalog.addTenant(added.quota, t.learned[name])
 	return added

@@ -152,7 +152,10 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 	// Give each admitted block a timed pin, and report those that are already resident.
 	p.pinned = make([]blockRef, l.plannedRows)
 	p.reported = make([]bool, l.plannedRows)
-	l.onReady = p.reportLocked
+	l.onReady = func(row int) {
+		l.notePrefetchedLocked(row)
+		p.reportLocked(row)
+	}
 	for i := range l.plannedRows {
 		h.mu.maybeYield(4 * lookupCost)
 		wanted := l.wantedPartsLocked(i)
@@ -177,6 +180,18 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 	if p.target.kind == paging.TierHBM {
 		// Later blocks may be resident, but nothing keeps them. The caller resumes at the first of them.
 		p.RefusedBlocks = max(0, storedRows-l.plannedRows)
+	}
+}
+
+// notePrefetchedLocked records where the pages of ready row i came from. A busy engine prefetches every hit, so
+// Traffic would otherwise credit RAM with all that the disks and the peers serve.
+func (f *fetch) notePrefetchedLocked(i int) {
+	from := f.rows[i].source()
+	if from <= source(paging.TierRAM) {
+		return
+	}
+	if inRAM := f.h.catalog.ram.copyOf(f.blockLocked(i)); inRAM != nil {
+		inRAM.prefetchedFrom = from
 	}
 }
 

@@ -105,12 +105,14 @@ func (h *Hierarchy) RecordLookup(req FetchRequest, seen Prefix) error {
 		f.planWithPeersLocked()
 	}
 
-	// The engine may have computed and stored the missing blocks since. They were misses anyway.
+	// The engine may have computed and stored the missing blocks since, most of them without their windows or states.
+	// They were misses anyway.
 	f.plannedRows = seen.UsableBlocks
+	everyBlockHas := f.parts.Minus(f.ns.windowedParts)
 	for i := f.plannedRows; i < len(f.rows); i++ {
 		f.maybeYieldLocked()
 		b := f.blockLocked(i)
-		isComplete := b != nil && h.catalog.servedParts(b).Contains(f.ns.pagesAt(f.position(i), f.parts))
+		isComplete := b != nil && h.catalog.servedParts(b).Contains(f.ns.pagesAt(f.position(i), everyBlockHas))
 		if isComplete && seen.Tiers[i] == paging.TierNone {
 			f.rows[i].reason = paging.ReasonNotFound
 		}

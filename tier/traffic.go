@@ -24,14 +24,17 @@ import (
 //   - TP ranks that read different parts of the same blocks count only in one call; see namespace.countedPart.
 //   - Calls with FetchRequest.SkipHitStats, prefetches and migrations count no tokens.
 type Traffic struct {
-	HitTokens               [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
+	HitTokens               [paging.TierRemote + 1]int64 // by the slowest tier that was read, also by a prefetch
 	MissedTokens            [paging.NumReasons]int64
-	HitBlocks, MissedBlocks int64   // totals of the above, in blocks
-	StoreHitTokens          int64   // those of HitTokens[paging.TierRemote] that needed the object store
-	PrefillSavedSeconds     float64 // estimated seconds that computing the hits would have taken
+	HitBlocks, MissedBlocks int64 // totals of the above, in blocks
+	StoreHitTokens          int64 // those of HitTokens[paging.TierRemote] that needed the object store
 
-	// The missed tokens that were never stored, and those that eviction has cost, as far as the policies remember.
-	// The others were stored, but not delivered.
+	// The hit tokens for which a prefill rate was known, and the seconds that computing them would have taken.
+	TimedHitTokens      int64
+	PrefillSavedSeconds float64
+
+	// The missed tokens that were absent for a cause that the node does not know, and those that it remembers
+	// evicting. The former may be new, or another node may have evicted them. All others were stored, but not delivered.
 	NewTokens, EvictedTokens int64
 
 	Reads        int64 // lookups and fetches of any TP rank
@@ -73,6 +76,7 @@ func (t *Traffic) addScaled(other *Traffic, sign int64) {
 	addEach(t.ReadWait[:], other.ReadWait[:], sign)
 	addEach(t.WriteWait[:], other.WriteWait[:], sign)
 	t.PrefillSavedSeconds += float64(sign) * other.PrefillSavedSeconds
+	t.TimedHitTokens += sign * other.TimedHitTokens
 	t.StoreHitTokens += sign * other.StoreHitTokens
 	t.NewTokens += sign * other.NewTokens
 	t.EvictedTokens += sign * other.EvictedTokens
@@ -147,22 +151,31 @@ func ModelName(model string) string {
 	return fmt.Sprintf("%s#%x", name, hash[:4])
 }
 
-// traffic returns the counters of n's model. The indexLock must be held.
-func (n *namespace) traffic() *Traffic {
-	if n.counters != nil {
-		return n.counters
+// modelStats is what a node has seen of one tenant's model. Guarded by the indexLock.
+type modelStats struct {
+	traffic Traffic
+	stops   stopLog
+}
+
+// model returns the statistics of n's model. The indexLock must be held.
+func (n *namespace) model() *modelStats {
+	if n.stats != nil {
+		return n.stats
 	}
 
-	models, name := n.tenant.traffic, ModelName(n.spec.Layout.Model)
+	models, name := n.tenant.models, ModelName(n.spec.Layout.Model)
 	if models[name] == nil && len(models) >= MaxModelsPerTenant {
 		name = OtherModels
 	}
 	if models[name] == nil {
-		models[name] = new(Traffic)
+		models[name] = new(modelStats)
 	}
-	n.counters = models[name]
-	return n.counters
+	n.stats = models[name]
+	return n.stats
 }
+
+// traffic returns the counters of n's model. The indexLock must be held.
+func (n *namespace) traffic() *Traffic { return &n.model().traffic }
 
 // ModelTraffic is the traffic of one tenant's model, in all its namespaces.
 type ModelTraffic struct {
@@ -175,8 +188,8 @@ type ModelTraffic struct {
 func (h *Hierarchy) Traffic() (all []ModelTraffic) {
 	h.mu.Lock()
 	for _, t := range h.namespaces.tenants {
-		for model, traffic := range t.traffic {
-			all = append(all, ModelTraffic{t.name, model, *traffic})
+		for name, model := range t.models {
+			all = append(all, ModelTraffic{t.name, name, model.traffic})
 		}
 	}
 	h.mu.Unlock()
@@ -201,30 +214,68 @@ func countsTokens(req *FetchRequest, n *namespace) bool {
 	return !req.SkipHitStats && !req.Migration && n.partsOrAll(req.Parts).Has(n.countedPart)
 }
 
-// countHitsLocked counts the hits of one request, and the prefill time that they saved.
-func (h *Hierarchy) countHitsLocked(n *namespace, req *FetchRequest, hits []paging.Tier) {
-	var blocks [paging.TierRemote + 1]int64
-	for _, tier := range hits {
-		blocks[tier]++
-	}
-	blocks[paging.TierNone] = 0
-
-	// A fetch that must load every block carries no prefill rate, so the namespace remembers the
-	// last reported one.
+// notePrefillRate remembers the rate that an engine has reported, because only some of its calls carry one. The
+// indexLock must be held.
+func (n *namespace) notePrefillRate(req *FetchRequest) {
 	if req.PrefillRate > 0 {
 		n.prefillRate = req.PrefillRate
 	}
-
-	t, blockTokens := n.traffic(), int64(n.spec.Layout.BlockTokens)
-	addEach(t.HitTokens[:], blocks[:], blockTokens)
-	total := sum(blocks[:])
-	t.HitBlocks += total
-	t.PrefillSavedSeconds += float64(total*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
 }
 
-// countMissesLocked counts one read and its misses, except for those that a lookup has just counted.
-func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []paging.MissRange, isLookup bool) {
+// source is a paging.Tier or the object store. A slower source has a higher value.
+type source uint8
+
+const (
+	sourceNone  = source(paging.TierNone)
+	sourceStore = source(paging.TierRemote) + 1
+)
+
+// source returns the slowest source of the row's transfers, or of the prefetch that made them unnecessary.
+func (r *fetchRow) source() source {
+	if r.fromStore {
+		return sourceStore
+	}
+	return max(source(r.from), r.prefetchedFrom)
+}
+
+// countHitsLocked counts a fetch's hits and, if a prefill rate is known, the time that they saved. tiers has the
+// result for each leading row.
+func (f *fetch) countHitsLocked(tiers []paging.Tier) {
+	var blocks [sourceStore + 1]int64
+	var from source
+	for i, tier := range slices.Backward(tiers) {
+		if tier == paging.TierNone {
+			continue
+		}
+
+		// A row without pages of its own is served by those of the next row that has some.
+		if row := &f.rows[i]; row.ready || from == sourceNone {
+			from = max(source(tier), row.source())
+		}
+		blocks[from]++
+	}
+
+	t, blockTokens := f.ns.traffic(), int64(f.ns.spec.Layout.BlockTokens)
+	total := sum(blocks[:])
+	blocks[paging.TierRemote] += blocks[sourceStore]
+	addEach(t.HitTokens[:], blocks[:], blockTokens)
+	t.StoreHitTokens += blocks[sourceStore] * blockTokens
+	t.HitBlocks += total
+	if rate := cmp.Or(f.ns.prefillRate, f.h.cfg.PrefillRate); rate > 0 {
+		t.TimedHitTokens += total * blockTokens
+		t.PrefillSavedSeconds += float64(total*blockTokens) / rate
+	}
+}
+
+// countMissesLocked counts the misses of one read, except for those that a lookup has just counted.
+func (f *fetch) countMissesLocked(req *FetchRequest, misses []paging.MissRange, isLookup bool) {
+	h, n := f.h, f.ns
+	hasPositions := req.Mode == ModePrefix && n.hasPositions
 	if len(misses) == 0 {
+		// A fetch without misses usually loads the hit of a prompt that its lookup has logged.
+		if isLookup && hasPositions {
+			n.model().stops.add(promptStop{})
+		}
 		return
 	}
 
@@ -235,13 +286,16 @@ func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []
 	// here, so the remainder carries over to the next range. A fetch consumes the entry.
 	alreadyCounted, total := 0, 0
 	absent := make([]paging.MissRange, 0, 4)
-	for _, miss := range misses {
+	for i, miss := range misses {
 		key := h.catalog.index.hash(n.num, &hashes[miss.Block])
 		alreadyCounted = max(alreadyCounted, h.lookupMisses.find(key, now, !isLookup))
 
 		repeated := min(alreadyCounted, miss.Count)
 		alreadyCounted -= repeated
 		total += miss.Count
+		if i == 0 && repeated == 0 && hasPositions {
+			n.model().stops.add(f.stopAtLocked(miss))
+		}
 
 		t, newMisses := n.traffic(), int64(miss.Count-repeated)
 		t.MissedTokens[miss.Reason] += newMisses * int64(n.spec.Layout.BlockTokens)
@@ -255,9 +309,7 @@ func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []
 	if isLookup {
 		h.lookupMisses.add(h.catalog.index.hash(n.num, &hashes[misses[0].Block]), now, total)
 	}
-	for _, miss := range absent {
-		h.classifyMissesLocked(n, hashes[miss.Block:][:miss.Count], miss.Reason, misses[0].Reason)
-	}
+	f.classifyMissesLocked(absent, misses[0].Reason)
 }
 
 // isAbsence reports whether a miss means that a page was not stored, rather than that it could not be delivered.
@@ -265,22 +317,69 @@ func isAbsence(r paging.Reason) bool {
 	return r == paging.ReasonNotFound || r == paging.ReasonInFlight || r == paging.ReasonPartMissing
 }
 
-// classifyMissesLocked counts missed blocks as new or evicted. firstReason is why their prompt stopped hitting. It
-// releases the lock periodically.
-func (h *Hierarchy) classifyMissesLocked(n *namespace, hashes []paging.BlockHash, reason, firstReason paging.Reason) {
-	c, t, tokens := h.catalog, n.traffic(), int64(n.spec.Layout.BlockTokens)
-	for i := range hashes {
-		// A lookup may be reported after the engine has begun to store its misses.
-		b := c.index.find(n, &hashes[i])
-		isBehindGap := b != nil && reason == paging.ReasonPartMissing && c.storedParts(b).Contains(n.requiredParts(b))
-		switch {
-		case isBehindGap && !isAbsence(firstReason):
-		case isBehindGap, b != nil && b.has(returned), b == nil && c.wasEvicted(n, &hashes[i]):
-			t.EvictedTokens += tokens
-		default:
-			t.NewTokens += tokens
+// stopAtLocked describes a prompt whose first miss is given.
+func (f *fetch) stopAtLocked(first paging.MissRange) promptStop {
+	hasKnownCause := !isAbsence(first.Reason) || f.absenceLocked(first.Block) == absenceEvicted
+	if hasKnownCause {
+		return promptStop{}
+	}
+	tokens := int64(f.ns.spec.Layout.BlockTokens)
+	return promptStop{position: int64(f.position(first.Block)) * tokens, missed: int64(len(f.rows)-first.Block) * tokens}
+}
+
+// absence is what the node knows about a missed block that it had no pages to deliver for.
+type absence int
+
+const (
+	absenceUnexplained absence = iota
+	absenceEvicted             // a policy remembers evicting it
+	absenceBehindGap           // it is stored, but an earlier block, a window or a state is not
+)
+
+// absenceLocked returns what is known about missed row i.
+func (f *fetch) absenceLocked(i int) absence {
+	// Where a page spans several blocks, only the last one has a record.
+	i += f.ns.step - 1 - f.position(i)%f.ns.step
+	if i >= len(f.rows) {
+		return absenceUnexplained
+	}
+
+	c, hash := f.h.catalog, &f.req.Hashes[i]
+	b := c.index.find(f.ns, hash)
+	switch {
+	case b == nil && c.wasEvicted(f.ns, hash):
+		return absenceEvicted
+	case b == nil:
+		return absenceUnexplained
+	case f.missReasonLocked(i) == paging.ReasonPartMissing && c.storedParts(b).Contains(f.ns.requiredParts(b)):
+		return absenceBehindGap
+	case b.has(returned): // the engine has begun to store its misses before it reported them
+		return absenceEvicted
+	}
+	return absenceUnexplained
+}
+
+// classifyMissesLocked counts absent blocks as evicted if the node knows that, and otherwise as new. firstReason is
+// why their prompt stopped hitting. It releases the lock periodically.
+func (f *fetch) classifyMissesLocked(absent []paging.MissRange, firstReason paging.Reason) {
+	t, tokens := f.ns.traffic(), int64(f.ns.spec.Layout.BlockTokens)
+
+	// A stored block shares the cause of the gap before it. That need not be an eviction: a window may never have
+	// been saved, or a block may have expired.
+	followsEviction := false
+	for _, miss := range absent {
+		for i := miss.Block; i < miss.Block+miss.Count; i++ {
+			known := f.absenceLocked(i)
+			followsEviction = followsEviction || known == absenceEvicted
+			switch {
+			case known == absenceBehindGap && !isAbsence(firstReason): // the gap was stored, but not delivered
+			case known == absenceEvicted, known == absenceBehindGap && followsEviction:
+				t.EvictedTokens += tokens
+			default:
+				t.NewTokens += tokens
+			}
+			f.h.mu.maybeYield(2 * lookupCost)
 		}
-		h.mu.maybeYield(2 * lookupCost)
 	}
 }
 
@@ -288,6 +387,15 @@ func (h *Hierarchy) classifyMissesLocked(n *namespace, hashes []paging.BlockHash
 func (c *catalog) wasEvicted(n *namespace, hash *paging.BlockHash) bool {
 	key, tenant := policyKey(n, hash), n.tenant.num
 	return c.ram.shares[tenant].policy.WasEvicted(key) || c.disk.shares[tenant].policy.WasEvicted(key)
+}
+
+// forgetEvictions removes b from the policies' history. A block that is dropped from the disks may have been evicted
+// from RAM before, which is then not why it misses.
+func (c *catalog) forgetEvictions(b *block) {
+	n := c.index.namespaceOf(b)
+	key, tenant := policyKey(n, &b.hash), n.tenant.num
+	c.ram.shares[tenant].policy.ForgetEviction(key)
+	c.disk.shares[tenant].policy.ForgetEviction(key)
 }
 
 // missTable remembers how many blocks recent lookups have counted as misses, by the index.hash of the

@@ -257,3 +257,40 @@ func TestMissesAreNewOrEvicted(t *testing.T) {
 		})
 	}
 }
+
+// A block that has moved from RAM to a disk is not evicted. If it is dropped there, neither are the blocks behind it.
+func TestDroppedBlockIsNotCalledEvicted(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		e := engineCalls{openForGrants(t, 1000, tier.Config{}), promptHashes(0, 8)}
+		e.putDurable(e.hashes)
+		for id := 1; e.countInRAM(e.hashes) > 0; id++ {
+			e.putDurable(promptHashes(id, 8))
+		}
+		_, err := e.Drop(e.nsID, e.hashes[2:3])
+		e.must(err)
+
+		e.lookup(tier.FetchRequest{})
+		if got := e.Traffic()[0]; got.EvictedTokens != 0 || got.NewTokens != got.Requested() {
+			t.Errorf("of %d missed tokens, %d are evicted and %d unexplained", got.Requested(), got.EvictedTokens, got.NewTokens)
+		}
+	})
+}
+
+// A prefetched block counts for the disk once, also if another rank reads it first.
+func TestPrefetchedHitsCountForTheirSource(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		e := engineCalls{openForGrants(t, 100, tier.Config{}), promptHashes(0, 4)}
+		e.putAndDemote(e.hashes)
+		e.prefetchAll(e.hashes)
+		e.read(4, tier.FetchRequest{SkipHitStats: true})
+		e.read(4, tier.FetchRequest{})
+		e.read(3, tier.FetchRequest{})
+
+		got, tokens := e.Traffic()[0].HitTokens, int64(e.ns.Layout.BlockTokens)
+		if got[paging.TierNVMe] != 4*tokens || got[paging.TierRAM] != 3*tokens {
+			t.Errorf("hit tokens by tier are %v, want 4 blocks from the disk and 3 from RAM", got)
+		}
+	})
+}

@@ -85,9 +85,9 @@ test-vllm-releases: build $(PINNED)/ready ## Check each supported vLLM release's
 # One seed, or a range. Each takes about two seconds.
 SEEDS ?= 0-29
 
-test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads, windows and batching, and random traffic from SEEDS
+test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads, windows, status and batching, and random traffic from SEEDS
 	KVTIER_SEEDS=$(SEEDS) $(call wheel-pytest,$(PINNED)) -rfx \
-		$(addprefix client/python/tests/engine_vllm_,stalls.py shared_loads.py windows.py batching.py random.py)
+		$(addprefix client/python/tests/engine_vllm_,stalls.py shared_loads.py windows.py status.py batching.py random.py)
 
 # These run the CUDA build of PyTorch on a recording CUDA runtime, which must be loaded first.
 test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, and their waits for the device

@@ -123,6 +123,6 @@ func TestClusterGuide(t *testing.T) {
 		s.startOn(server, engine)
 		onServer(server, "curl -sf --retry 60 --retry-delay 1 --retry-connrefused http://127.0.0.1:8000/health\n")
 	}
-	hasPeerHit := regexp.MustCompile(`"peerHitTokens": +"[1-9]`).MatchString
+	hasPeerHit := regexp.MustCompile(`served .* [1-9][0-9]* from peers`).MatchString
 	testutil.Eventually(t, "a hit from a peer", func() bool { return hasPeerHit(onServer("gpu-2", check)) })
 }

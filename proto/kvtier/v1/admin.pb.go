@@ -58,6 +58,8 @@ const (
 	Cause_CAUSE_PEER_ADDRESS Cause = 12
 	// A node's advertised gossip address does not lead to it.
 	Cause_CAUSE_GOSSIP_ADDRESS Cause = 13
+	// Most prompts stop matching the cache at about the same position. That is normal if they share no more.
+	Cause_CAUSE_COMMON_STOP Cause = 14
 )
 
 // Enum value maps for Cause.
@@ -77,6 +79,7 @@ var (
 		11: "CAUSE_NO_REUSE",
 		12: "CAUSE_PEER_ADDRESS",
 		13: "CAUSE_GOSSIP_ADDRESS",
+		14: "CAUSE_COMMON_STOP",
 	}
 	Cause_value = map[string]int32{
 		"CAUSE_UNSPECIFIED":     0,
@@ -93,6 +96,7 @@ var (
 		"CAUSE_NO_REUSE":        11,
 		"CAUSE_PEER_ADDRESS":    12,
 		"CAUSE_GOSSIP_ADDRESS":  13,
+		"CAUSE_COMMON_STOP":     14,
 	}
 )
 
@@ -365,7 +369,7 @@ type GetStatusResponse struct {
 	ObjectStore *ObjectStoreStatus `protobuf:"bytes,17,opt,name=object_store,json=objectStore,proto3" json:"object_store,omitempty"`
 	// The traffic of all models.
 	Usage *CacheUsage `protobuf:"bytes,31,opt,name=usage,proto3" json:"usage,omitempty"`
-	// Why models get little from the cache. Their texts are also among the warnings.
+	// Why models get little from the cache. Except for CAUSE_COMMON_STOP, their texts are also among the warnings.
 	Diagnoses     []*Diagnosis `protobuf:"bytes,32,rep,name=diagnoses,proto3" json:"diagnoses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3415,7 +3419,8 @@ type CacheUsage struct {
 	ReadBytes uint64 `protobuf:"varint,7,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
 	// Page bytes that engines committed.
 	WrittenBytes uint64 `protobuf:"varint,8,opt,name=written_bytes,json=writtenBytes,proto3" json:"written_bytes,omitempty"`
-	// Hit tokens divided by the engine's prefill rate, or else by the node's prefill-rate setting.
+	// timed_hit_tokens divided by the engine's prefill rate, or else by the node's prefill-rate setting. Ignore it if
+	// those are 0: release 0.3 assumes a rate.
 	PrefillSecondsSaved float64 `protobuf:"fixed64,9,opt,name=prefill_seconds_saved,json=prefillSecondsSaved,proto3" json:"prefill_seconds_saved,omitempty"`
 	// Time that fetches waited.
 	ReadWait *WaitTimes `protobuf:"bytes,10,opt,name=read_wait,json=readWait,proto3" json:"read_wait,omitempty"`
@@ -3423,12 +3428,14 @@ type CacheUsage struct {
 	WriteWait *WaitTimes `protobuf:"bytes,11,opt,name=write_wait,json=writeWait,proto3" json:"write_wait,omitempty"`
 	// Tokens read from the object store.
 	StoreHitTokens uint64 `protobuf:"varint,12,opt,name=store_hit_tokens,json=storeHitTokens,proto3" json:"store_hit_tokens,omitempty"`
-	// Missed tokens that the node does not remember ever storing. Their prefill is unavoidable.
+	// Missed tokens that were absent for no cause that the node knows. They may be new, or evicted elsewhere or long ago.
 	NewTokens uint64 `protobuf:"varint,13,opt,name=new_tokens,json=newTokens,proto3" json:"new_tokens,omitempty"`
-	// Missed tokens that it remembers evicting, or that follow such a gap. More space would have served them.
+	// Missed tokens that it remembers evicting, or that follow such a gap.
 	EvictedTokens uint64 `protobuf:"varint,14,opt,name=evicted_tokens,json=evictedTokens,proto3" json:"evicted_tokens,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Hit tokens for which a measured or configured prefill rate was known.
+	TimedHitTokens uint64 `protobuf:"varint,15,opt,name=timed_hit_tokens,json=timedHitTokens,proto3" json:"timed_hit_tokens,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *CacheUsage) Reset() {
@@ -3555,6 +3562,13 @@ func (x *CacheUsage) GetNewTokens() uint64 {
 func (x *CacheUsage) GetEvictedTokens() uint64 {
 	if x != nil {
 		return x.EvictedTokens
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetTimedHitTokens() uint64 {
+	if x != nil {
+		return x.TimedHitTokens
 	}
 	return 0
 }
@@ -7312,7 +7326,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"ModelUsage\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x02 \x01(\tR\x05model\x12+\n" +
-	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\xb2\x05\n" +
+	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\xdc\x05\n" +
 	"\n" +
 	"CacheUsage\x12)\n" +
 	"\x10requested_tokens\x18\x01 \x01(\x04R\x0frequestedTokens\x12$\n" +
@@ -7332,7 +7346,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x10store_hit_tokens\x18\f \x01(\x04R\x0estoreHitTokens\x12\x1d\n" +
 	"\n" +
 	"new_tokens\x18\r \x01(\x04R\tnewTokens\x12%\n" +
-	"\x0eevicted_tokens\x18\x0e \x01(\x04R\revictedTokens\x1a?\n" +
+	"\x0eevicted_tokens\x18\x0e \x01(\x04R\revictedTokens\x12(\n" +
+	"\x10timed_hit_tokens\x18\x0f \x01(\x04R\x0etimedHitTokens\x1a?\n" +
 	"\x11MissedTokensEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +
@@ -7578,7 +7593,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\roffline_disks\x18\x05 \x03(\tR\fofflineDisks\x12\x14\n" +
 	"\x05error\x18\x06 \x01(\tR\x05error\x12\x14\n" +
 	"\x05state\x18\a \x01(\tR\x05state\x12\x18\n" +
-	"\awarning\x18\b \x01(\tR\awarning*\xcb\x02\n" +
+	"\awarning\x18\b \x01(\tR\awarning*\xe2\x02\n" +
 	"\x05Cause\x12\x15\n" +
 	"\x11CAUSE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fCAUSE_UNUSED\x10\x01\x12\x19\n" +
@@ -7594,7 +7609,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x12\x12\n" +
 	"\x0eCAUSE_NO_REUSE\x10\v\x12\x16\n" +
 	"\x12CAUSE_PEER_ADDRESS\x10\f\x12\x18\n" +
-	"\x14CAUSE_GOSSIP_ADDRESS\x10\r*z\n" +
+	"\x14CAUSE_GOSSIP_ADDRESS\x10\r\x12\x15\n" +
+	"\x11CAUSE_COMMON_STOP\x10\x0e*z\n" +
 	"\x11ObjectStoreAccess\x12#\n" +
 	"\x1fOBJECT_STORE_ACCESS_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bOBJECT_STORE_ACCESS_WORKING\x10\x01\x12\x1f\n" +

@@ -1883,9 +1883,12 @@ type LookupRequest struct {
 	// How the caller will fetch. With SET, stored blocks after the first gap do not count as misses.
 	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
-	Uncounted     bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Uncounted bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	// The engine's measured or configured prefill rate, from which the node derives the time that hits save. It
+	// affects no load. 0: unknown.
+	PrefillTokensPerSecond float64 `protobuf:"fixed64,9,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *LookupRequest) Reset() {
@@ -1958,6 +1961,13 @@ func (x *LookupRequest) GetUncounted() bool {
 		return x.Uncounted
 	}
 	return false
+}
+
+func (x *LookupRequest) GetPrefillTokensPerSecond() float64 {
+	if x != nil {
+		return x.PrefillTokensPerSecond
+	}
+	return 0
 }
 
 // LookupResponse is the response of Lookup.
@@ -5131,7 +5141,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12#\n" +
 	"\rsibling_sizes\x18\x02 \x03(\rR\fsiblingSizes\x12+\n" +
-	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\xd8\x01\n" +
+	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\x93\x02\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5139,7 +5149,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vfirst_block\x18\x04 \x01(\rR\n" +
 	"firstBlock\x12(\n" +
 	"\x04mode\x18\x05 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1c\n" +
-	"\tuncounted\x18\x06 \x01(\bR\tuncounted\"p\n" +
+	"\tuncounted\x18\x06 \x01(\bR\tuncounted\x129\n" +
+	"\x19prefill_tokens_per_second\x18\t \x01(\x01R\x16prefillTokensPerSecond\"p\n" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +

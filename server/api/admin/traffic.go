@@ -1,6 +1,8 @@
 package admin
 
 import (
+	"fmt"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
@@ -45,6 +47,7 @@ func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 		EvictedTokens:       uint64(t.EvictedTokens),
 		ReadBytes:           uint64(t.ReadBytes),
 		WrittenBytes:        uint64(t.WrittenBytes),
+		TimedHitTokens:      uint64(t.TimedHitTokens),
 		PrefillSecondsSaved: t.PrefillSavedSeconds,
 		ReadWait:            encodeWaitTimes(&t.ReadWait),
 		WriteWait:           encodeWaitTimes(&t.WriteWait),
@@ -55,6 +58,19 @@ func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 		}
 	}
 	return out
+}
+
+// describeCommonStop says where a model's prompts stop matching. It is no warning, because the node cannot tell a
+// client that changes its prefix from requests that share only a system prompt.
+func describeCommonStop(stop tier.CommonStop) *kvtierv1.Diagnosis {
+	where := fmt.Sprintf("at token %d", stop.FromToken)
+	if stop.ToToken > stop.FromToken {
+		where = fmt.Sprintf("at tokens %d to %d", stop.FromToken, stop.ToToken)
+	}
+	text := fmt.Sprintf("model %q of tenant %q: %d of the last %d prompts stop matching a stored prefix %s; "+
+		"if they should share more, see docs/troubleshooting.md#prompts-stop-matching-at-one-position",
+		stop.Model, stop.Tenant, stop.Stopped, stop.Prompts, where)
+	return &kvtierv1.Diagnosis{Cause: kvtierv1.Cause_CAUSE_COMMON_STOP, Text: text}
 }
 
 // encodeWaitTimes converts the time spent waiting in each stage to its protobuf form.

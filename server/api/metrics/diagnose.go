@@ -133,10 +133,14 @@ func diagnose(e *tier.Traffic) (cause kvtierv1.Cause, advice string) {
 			units.Size(e.WrittenBytes))
 
 	case e.Reads >= minCallsNoReuse && requested > 0 && 100*hits <= requested: // at most 1% hit
+		if e.EvictedTokens > hits {
+			return kvtierv1.Cause_CAUSE_NO_REUSE, fmt.Sprintf(
+				"%d of %d tokens hit, and %d missed because this node had evicted them; see kvtier capacity",
+				hits, requested, e.EvictedTokens)
+		}
 		return kvtierv1.Cause_CAUSE_NO_REUSE, fmt.Sprintf(
-			"%d of %d tokens hit. That is normal for a cold cache or unique prompts; "+
-				"otherwise the engines' hash seeds differ (set PYTHONHASHSEED), or blocks are evicted before they are "+
-				"reused; see kvtier explain", hits, requested)
+			"%d of %d tokens hit, and the node has seen no cause. That is normal for a cold cache or unique prompts; "+
+				"otherwise, see kvtier explain", hits, requested)
 	}
 	return kvtierv1.Cause_CAUSE_UNSPECIFIED, ""
 }

@@ -38,6 +38,8 @@ func TestDiagnose(t *testing.T) {
 		{"cold start", evidenceOfPrompts(100, 0, absent), "", ""},
 		{"before the first store", evidenceOfPrompts(10, 0, absent, storesNothing), "", ""},
 		{"unique prompts", evidenceOfPrompts(1000, 0, absent), "no_reuse", "normal for a cold cache or unique prompts"},
+		{"evicted before the reuse", evidenceOfPrompts(1000, 0, absent, func(e *tier.Traffic) { e.EvictedTokens = 777 }),
+			"no_reuse", "777 missed because this node had evicted them"},
 		{"little reuse", evidenceOfPrompts(1000, 3, absent), "", ""},
 		{"random hash seed", evidenceOfPrompts(20, 0, absent, rehashes), "unstable_hashes", "PYTHONHASHSEED"},
 		{"rehashed prompts but many hits", evidenceOfPrompts(1000, 50, absent, rehashes), "", ""},

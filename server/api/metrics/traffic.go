@@ -10,12 +10,13 @@ var (
 	requestedTokens = perModel("requested_tokens_total", "Prompt tokens that engines asked for: hits plus misses.")
 	hitTokens       = perModel("hit_tokens_total", "Tokens served, by source: hbm, ram, nvme, peer or store.", "tier")
 	missedTokens    = perModel("missed_tokens_total", "Tokens that missed, by reason.", "reason")
-	newTokens       = perModel("new_tokens_total", "Missed tokens that look new: the unavoidable prefill.")
-	evictedTokens   = perModel("evicted_tokens_total", "Missed tokens that more space would serve; a lower bound.")
+	newTokens       = perModel("new_tokens_total", "Missed tokens without a known cause: new, or lost elsewhere.")
+	evictedTokens   = perModel("evicted_tokens_total", "Missed tokens that this node remembers evicting; a lower bound.")
 	readBytes       = perModel("read_bytes_total", "Page bytes that engines fetched.")
 	writtenBytes    = perModel("written_bytes_total", "Page bytes that engines committed.")
+	timedHitTokens  = perModel("timed_hit_tokens_total", "Tokens served while a prefill rate was known.")
 	prefillSaved    = perModel("prefill_saved_seconds_total",
-		"Estimated engine time saved: hit tokens divided by the engine's prefill rate, or else by prefill-rate.")
+		"Timed hit tokens divided by the rate that the engine has measured or was given, or else by prefill-rate.")
 	refusedWrites = perModel("refused_writes_total",
 		"Reservations that were cut short, by reason: over_quota or no_space.", "reason")
 	waitSeconds = perModel("wait_seconds_total",
@@ -62,6 +63,7 @@ func collectTraffic(emit emitFunc, m *Snapshot) {
 		emitForModel(evictedTokens, float64(t.EvictedTokens))
 		emitForModel(readBytes, float64(t.ReadBytes))
 		emitForModel(writtenBytes, float64(t.WrittenBytes))
+		emitForModel(timedHitTokens, float64(t.TimedHitTokens))
 		emitForModel(prefillSaved, t.PrefillSavedSeconds)
 		emitForModel(refusedWrites, float64(t.OverQuotaWrites), paging.ReasonOverQuota.String())
 		emitForModel(refusedWrites, float64(t.NoSpaceWrites), paging.ReasonNoSpace.String())

@@ -167,10 +167,15 @@ func (p *pagesService) decodeLookup(
 		return tier.FetchRequest{}, err
 	}
 
+	rate, err := decodePrefillRate(m.GetPrefillTokensPerSecond())
+	if err != nil {
+		return tier.FetchRequest{}, err
+	}
+
 	mode, err := decodeMode(m.GetMode())
 	return tier.FetchRequest{
 		Namespace: c.namespace, Hashes: c.hashes, FirstBlock: int(m.GetFirstBlock()), Parts: c.parts, Mode: mode,
-		SkipHitStats: m.GetUncounted(),
+		SkipHitStats: m.GetUncounted(), PrefillRate: rate,
 	}, err
 }
 

@@ -105,7 +105,7 @@ type Config struct {
 
 	// Observability. The log settings are for the program that creates the logger.
 	OTLPEndpoint string `yaml:"otlp-endpoint"`
-	PrefillRate  int    `yaml:"prefill-rate"` // tokens per second
+	PrefillRate  int    `yaml:"prefill-rate"` // tokens per second; 0 if unknown
 	Pprof        bool   `yaml:"pprof"`
 	LogLevel     string `yaml:"log-level"`
 	LogFormat    string `yaml:"log-format"`
@@ -375,7 +375,6 @@ func (c Config) WithDefaults() Config {
 	c.PeerTimeout = cmp.Or(c.PeerTimeout, DefaultPeerTimeout)
 	c.MaxSessions = cmp.Or(c.MaxSessions, DefaultMaxSessions)
 	c.SaltGrantShare = cmp.Or(c.SaltGrantShare, tier.DefaultSaltShare)
-	c.PrefillRate = cmp.Or(c.PrefillRate, tier.DefaultPrefillRate)
 	c.LogLevel = cmp.Or(c.LogLevel, "info")
 	c.LogFormat = cmp.Or(c.LogFormat, "text")
 	return c

@@ -21,7 +21,8 @@ func newStatus(out *cli.Output) *cobra.Command {
 		Use:   "status",
 		Short: "Show a node's health, tiers and attached engines",
 		Long: `Show a node's health, tiers and attached engines. The state is ready, degraded, joining (it
-has no cluster yet), draining, drained or stopping.
+has no cluster yet), draining, drained or stopping. "served" counts the tokens that have hit since
+the node started, and "prefill" those that have missed.
 
 The exit code is 1 if the node does not respond, or if it is cut off from its cluster or behind
 it, as without a quorum. To check the whole cluster, use "kvtier health".`,
@@ -78,14 +79,78 @@ func statusWithLeader(ctx context.Context, a *admin.Client) (*kvtierv1.GetStatus
 	}
 }
 
-// describePrefill compares the tokens that missed with those that any cache would miss.
+// describeServed gives the tokens that have hit since the node started, by source.
+func describeServed(u *kvtierv1.CacheUsage) string {
+	var served uint64
+	var sources []string
+	for _, source := range []struct {
+		name   string
+		tokens uint64
+	}{
+		{"hbm", u.HbmHitTokens},
+		{"ram", u.RamHitTokens},
+		{"nvme", u.NvmeHitTokens},
+		{"peers", u.PeerHitTokens},
+		{"the object store", u.StoreHitTokens},
+	} {
+		if source.tokens > 0 {
+			served += source.tokens
+			sources = append(sources, fmt.Sprintf("%d from %s", source.tokens, source.name))
+		}
+	}
+
+	text := fmt.Sprintf("%d of %d requested tokens", served, u.RequestedTokens)
+	if served == 0 {
+		return text
+	}
+	text += ": " + strings.Join(sources, ", ")
+
+	// Time is shown only with the rate that it comes from.
+	if u.TimedHitTokens == 0 {
+		return text
+	}
+	subject := "that"
+	if u.TimedHitTokens < served {
+		subject = fmt.Sprintf("%d of them", u.TimedHitTokens)
+	}
+	return fmt.Sprintf("%s; %s saved %.1f s of prefill at %.0f tokens/s",
+		text, subject, u.PrefillSecondsSaved, float64(u.TimedHitTokens)/u.PrefillSecondsSaved)
+}
+
+// describePrefill gives the tokens that have missed, by the cause that the node has observed.
 func describePrefill(u *kvtierv1.CacheUsage) string {
 	var missed uint64
 	for _, tokens := range u.MissedTokens {
 		missed += tokens
 	}
-	return fmt.Sprintf("at least %.2f times the unavoidable: of %d missed tokens, %d look new and %d were evicted",
-		float64(missed)/float64(u.NewTokens), missed, u.NewTokens, u.EvictedTokens)
+
+	var causes []string
+	if u.EvictedTokens > 0 {
+		causes = append(causes, fmt.Sprintf("%d evicted by this node", u.EvictedTokens))
+	}
+	if absent := u.NewTokens + u.EvictedTokens; missed > absent {
+		causes = append(causes, fmt.Sprintf("%d stored but not delivered", missed-absent))
+	}
+	if u.NewTokens > 0 {
+		causes = append(causes, fmt.Sprintf("%d without a known cause", u.NewTokens))
+	}
+	return fmt.Sprintf("%d missed tokens: %s", missed, strings.Join(causes, ", "))
+}
+
+// trafficRows answers what the cache has saved, and why engines still miss.
+func trafficRows(s *kvtierv1.GetStatusResponse) (rows [][]string) {
+	if s.Usage.GetRequestedTokens() > 0 {
+		rows = append(rows, []string{"served", describeServed(s.Usage)})
+	}
+	if len(s.Usage.GetMissedTokens()) > 0 {
+		rows = append(rows, []string{"prefill", describePrefill(s.Usage)})
+	}
+	for _, d := range s.Diagnoses {
+		if d.Cause == kvtierv1.Cause_CAUSE_COMMON_STOP { // the others are among the warnings
+			rows = append(rows, []string{"prefill", d.Text})
+		}
+	}
+	return rows
 }
 
 // describePool summarizes what a node has exchanged with its peers instead of evicting it.
@@ -125,9 +190,7 @@ func printStatus(out *cli.Output, s *kvtierv1.GetStatusResponse) error {
 		{"attachments", fmt.Sprintf("%d, plus %d orphaned", s.Attachments, s.OrphanedClients)},
 	}
 
-	if s.Usage.GetNewTokens() > 0 {
-		rows = append(rows, []string{"prefill", describePrefill(s.Usage)})
-	}
+	rows = append(rows, trafficRows(s)...)
 
 	// Only the NVMe tier has disks, and so a write-back queue.
 	for _, t := range s.Tiers {

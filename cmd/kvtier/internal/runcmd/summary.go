@@ -94,8 +94,11 @@ func likelyCause(before, after sample, asGiven bool) string {
 
 	isNew := func(namespace string) bool { return !slices.Contains(before.stored, namespace) }
 
-	// Engines whose layouts differ still hit their own pages.
-	explainsMisses := func(d *kvtierv1.Diagnosis) bool { return d.GetCause() != kvtierv1.Cause_CAUSE_LAYOUT_MISMATCH }
+	// Engines whose layouts differ still hit their own pages, and new prompts all stop matching at their start.
+	explainsMisses := func(d *kvtierv1.Diagnosis) bool {
+		return d.GetCause() != kvtierv1.Cause_CAUSE_LAYOUT_MISMATCH && d.GetCause() != kvtierv1.Cause_CAUSE_COMMON_STOP
+	}
+	hasEvicted := func(t *kvtierv1.TierStatus) bool { return t.GetEvictedBlocks() > 0 }
 	switch diagnosis := slices.IndexFunc(after.status.GetDiagnoses(), explainsMisses); {
 	case len(before.stored) > 0 && slices.ContainsFunc(after.stored, isNew):
 		return "the earlier pages are of another model or of other engine settings, such as --block-size, " +
@@ -113,6 +116,8 @@ func likelyCause(before, after sample, asGiven bool) string {
 		return "the pages were evicted before their reuse; raise --ram or --nvme"
 	case written == 0:
 		return "the engine stored nothing; check its kv_role and its log" + help
+	case slices.ContainsFunc(after.status.GetTiers(), hasEvicted): // not every eviction is remembered
+		return "the node is full, and has no record of the prompts" + help
 	}
 	return fmt.Sprintf("the prompts were new for this model and these settings, and %s were stored",
 		units.FormatBytes(int64(written)))

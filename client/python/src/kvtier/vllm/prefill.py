@@ -25,6 +25,11 @@ class PrefillRate:
             self._seconds = _DECAY * self._seconds + seconds
 
     @property
+    def is_known(self) -> bool:
+        """Whether tokens_per_second is configured or measured, rather than assumed."""
+        return bool(self._configured or self._seconds)
+
+    @property
     def tokens_per_second(self) -> float:
         return self._configured or (self._tokens / self._seconds if self._seconds else _ASSUMED_RATE)
 

@@ -4,7 +4,7 @@ import { call, Feed } from "../api.js";
 import { isDown, nodes } from "../cluster.js";
 import { badge, el, empty, fromFeed, link, meter, missingNodes, muted, name, panel, table, update } from "../dom.js";
 import { base64ToHex, bytes, compact, count, duration, NONE, percent, shortID } from "../format.js";
-import { accumulate, usageCounters } from "../traffic.js";
+import { accumulate, timeSaved, usageCounters } from "../traffic.js";
 
 // Each of these calls makes every node scan its index.
 const STORAGE_INTERVAL_MS = 30_000;
@@ -49,13 +49,13 @@ function missReasons({ usage, missed }) {
   );
 }
 
-/** Compares a model's missed tokens with those that any cache would miss. */
-function prefillRatio({ usage }) {
-  if (!usage.newTokens) return "";
-  const missed = usage.tokens - usage.hits;
-  const ratio = (missed / usage.newTokens).toFixed(2);
-  return `${ratio}× the unavoidable prefill, ${percent(usage.evictedTokens / missed)} evicted`;
+/** Gives the share of a model's missed tokens that their nodes remember evicting. */
+function evictedShare({ usage }) {
+  if (!usage.evictedTokens) return "";
+  return `at least ${percent(usage.evictedTokens / (usage.tokens - usage.hits))} of the misses were evicted`;
 }
+
+const prefillSaved = ({ usage }) => el("div", `${compact(usage.hits)} tokens`, el("div", muted(timeSaved(usage))));
 
 function modelTable(all) {
   const models = modelTotals(all);
@@ -74,8 +74,8 @@ function modelTable(all) {
         ["Tenant", (m) => name(m.tenant), "wrap-name"],
         ["Prompt tokens", (m) => compact(m.usage.tokens), "number"],
         [["Hit rate", legend.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
-        ["Misses", (m) => el("div", missReasons(m), el("div", prefillRatio(m))), "wrap"],
-        ["Prefill saved", (m) => duration(m.usage.prefillSecondsSaved), "number"],
+        ["Misses", (m) => el("div", missReasons(m), el("div", evictedShare(m))), "wrap"],
+        ["Prefill saved", prefillSaved, "number"],
         ["Read", (m) => bytes(m.usage.readBytes), "number"],
         ["Written", (m) => bytes(m.usage.writtenBytes), "number"],
       ],

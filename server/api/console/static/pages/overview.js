@@ -4,7 +4,7 @@ import { Chart, SCALES } from "../chart.js";
 import * as cluster from "../cluster.js";
 import { badge, el, fromFeed, link, muted, note, panel, table, update } from "../dom.js";
 import { bytes, compact, count, duration, NONE, percent, plural, sum, TIER_NAMES } from "../format.js";
-import { latencyQuantile, recentDeltas, recentPeriod, usageCounters } from "../traffic.js";
+import { accumulate, latencyQuantile, recentDeltas, recentPeriod, timeSaved, usageCounters } from "../traffic.js";
 import { planFeed, planTable } from "./migrations.js";
 import { role, usageMeter } from "./nodes.js";
 
@@ -94,7 +94,7 @@ function quorumText() {
 function tiles(nodes) {
   const responding = nodes.filter(cluster.isResponding);
   const engines = sum(responding, (node) => node.traffic.attachments);
-  const saved = sum(responding, (node) => usageCounters(node.traffic.usage).prefillSecondsSaved);
+  const total = responding.reduce((all, node) => accumulate(all, usageCounters(node.traffic.usage)), usageCounters());
   const recent = recentDeltas();
   const [state, tone] = cluster.clusterState();
   const perSecondRecently = recent.intervalSeconds > 0 ? compact(recent.usage.tokens / recent.intervalSeconds) : NONE;
@@ -106,7 +106,7 @@ function tiles(nodes) {
     tile("Token hit rate", percent(recent.usage.hits / recent.usage.tokens), period),
     tile("Prompt tokens per second", perSecondRecently, period),
     tile("Fetch latency, p99", duration(latencyQuantile(recent, 0.99)), period),
-    tile("Prefill time saved", duration(saved), "estimate since startup"),
+    tile("Prefill saved since startup", `${compact(total.hits)} tokens`, timeSaved(total)),
   );
 }
 

@@ -1,0 +1,130 @@
+"""Compares what `kvtier status` says of hits and misses with what vLLM's real scheduler has computed."""
+
+from __future__ import annotations
+
+import functools
+import re
+
+import pytest
+from conftest import eventually
+from engine_vllm_child import BLOCK
+from engine_vllm_stepped import STEP_SECONDS, Rig, SteppedEngine, rig, start_session_node, text
+from engine_vllm_windows import LONG, deliver_reports, write_other_prompts
+from launcher import Node, Nodes
+from test_session import CLUSTER
+
+__all__ = ["rig"]
+
+MODELS = ["dense", "gemma", "page sizes", "qwen"]
+TOOLS = text(8 * BLOCK, "tools")
+AGENTS = 4
+
+
+def answers(node: Node, engine: SteppedEngine) -> str:
+    """Return the lines of the node's status that describe its traffic."""
+    deliver_reports(engine)
+    return "\n".join(line for line in node.status().splitlines() if line.startswith(("served", "prefill", "warning")))
+
+
+def number_before(words: str, said: str) -> int:
+    found = re.search(rf"(\d+) {words}", said)
+    return int(found[1]) if found else 0
+
+
+def hit(engine: SteppedEngine, prompt: list[int]) -> int:
+    """Run a request that finds nothing in vLLM's own cache, and return the tokens that the engine did not compute.
+
+    The node hears of the lookup before the saves. It would otherwise take a repetition within seconds for one prompt.
+    """
+    engine.wipe()
+    request = engine.send(prompt)
+    engine.step_until(lambda: request.num_computed_tokens or request.is_finished())
+    deliver_reports(engine)
+    return engine.hits(request)[0] or 0
+
+
+def take_turns(engine: SteppedEngine, turns: int, *, changes_prefix: bool) -> int:
+    """Let agents with the same tools grow their histories. Returns the tokens that the engine did not compute."""
+    hits = 0
+    for turn in range(1, turns + 1):
+        for agent in range(AGENTS):
+            clock = text(4, f"clock {agent} {turn if changes_prefix else 0}")
+            history = [token for past in range(turn) for token in text(2 * BLOCK, f"turn {agent} {past}")]
+            hits += hit(engine, TOOLS + clock + history)
+    return hits
+
+
+@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize("changes_prefix", [False, True], ids=["stable", "changing"])
+def test_status_says_where_prompts_stop_matching(rig: Rig, nodes: Nodes, model: str, changes_prefix: bool) -> None:
+    node = nodes(ram="256MiB")
+    engine = rig.start(node, model, **LONG)
+    hits = take_turns(engine, 6, changes_prefix=changes_prefix)
+
+    said = answers(node, engine)
+    assert number_before("from ram", said) == hits > 0
+    assert not re.search("unavoidable|evicted|not delivered|warning", said), said
+    assert ("stop matching" in said) == changes_prefix, said
+    if changes_prefix:
+        assert f"of the last {6 * AGENTS} prompts stop matching a stored prefix at token {len(TOOLS)};" in said
+
+
+@pytest.mark.parametrize("model", ["gemma", "qwen"])
+def test_fork_without_a_window_or_state_is_no_eviction(rig: Rig, nodes: Nodes, model: str) -> None:
+    node = nodes(ram="256MiB")
+    engine = rig.start(node, model, **LONG)
+    document = text(1000)
+    hit(engine, document)
+    assert hit(engine, document[:400] + text(50, "fork")) == 0
+    assert "evicted" not in answers(node, engine)
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_evictions_are_not_blamed_on_the_client(rig: Rig, nodes: Nodes, model: str) -> None:
+    node = nodes(ram="16MiB")
+    engine = rig.start(node, model, **LONG)
+    prompts = [text(10 * BLOCK + 1, f"document {i}") for i in range(10)]
+    for prompt in prompts:
+        hit(engine, prompt)
+
+    recomputed = 0
+    for _ in range(2):
+        write_other_prompts(node, engine, mib=64, blocks=8)
+        recomputed += sum(10 * BLOCK - hit(engine, prompt) for prompt in prompts)
+
+    said = answers(node, engine)
+    assert recomputed // 2 < number_before("evicted by this node", said) <= recomputed, said
+    assert "stop matching" not in said
+
+
+def test_time_saved_comes_with_the_measured_rate(rig: Rig, nodes: Nodes) -> None:
+    node = nodes()
+    engine = rig.start(node, **LONG)
+
+    # A short prefill is no measurement.
+    hit(engine, text(100, "short"))
+    assert hit(engine, text(100, "short")) == 96
+    assert "saved" not in answers(node, engine)
+
+    hit(engine, text(1000, "long"))
+    rate = engine.metric("prefill_tokens_per_second")
+    assert rate == pytest.approx(LONG["max_num_batched_tokens"] / STEP_SECONDS, rel=0.25)
+    hit(engine, text(100, "its lookup carries the rate"))
+    deliver_reports(engine)
+    assert hit(engine, text(1000, "long")) == 992
+    assert f"992 of them saved {992 / rate:.1f} s of prefill at {rate:.0f} tokens/s" in answers(node, engine)
+
+
+@pytest.mark.parametrize("model", ["dense", "page sizes"])
+def test_prefetched_hit_counts_for_its_source(rig: Rig, nodes: Nodes, model: str) -> None:
+    first = start_session_node(nodes, name="first")
+    second = nodes(name="second", join=first.peers, **CLUSTER)
+    writer, reader = rig.start(first, model, **LONG), rig.start(second, model, **LONG)
+    request = writer.send(text(330))
+    writer.drain()
+    link = reader.connector_scheduler.link
+    lookup = functools.partial(link.client.lookup, link.namespace(), request.block_hashes, counted=False)
+    eventually("the claims", lambda: lookup().usable_tokens == 320)
+
+    assert hit(reader, text(330)) == 320
+    assert "320 of 320 requested tokens: 320 from peers" in answers(second, reader)

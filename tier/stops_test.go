@@ -1,0 +1,51 @@
+package tier_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/kvtier/kvtier/tier"
+)
+
+func TestCommonStops(t *testing.T) {
+	t.Parallel()
+	const prompts, storedBlocks = 40, 200
+	for _, test := range []struct {
+		name string
+		// lengths returns how many blocks of a prompt are stored, and how many follow them.
+		lengths      func(i int) (stored, missed int)
+		engineLayout string
+		from, to     int64 // in blocks; 0 if there is no common stop
+	}{
+		{name: "a changing token", lengths: func(i int) (int, int) { return 100, 1 + i }, from: 100, to: 100},
+		{name: "after text of varying length", lengths: func(i int) (int, int) { return 100 + i%5, 30 }, from: 100, to: 104},
+		{name: "beside other clients", lengths: func(i int) (int, int) { return []int{3, 100, 100}[i%3], 9 }, from: 100, to: 100},
+		{name: "a long conversation", lengths: func(i int) (int, int) { return 160 + i, 1 }},
+		{name: "most prompts hit", lengths: func(i int) (int, int) { return 100, []int{0, 0, 9}[i%3] }},
+		{name: "unknown positions", lengths: func(int) (int, int) { return 100, 9 }, engineLayout: "sglang-0.6/page_first"},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			ns := singlePartNamespace(pageBytes)
+			ns.Layout.EngineLayout = test.engineLayout + "/1"
+			cache, shared := openCache(t, ns, 4*mib, tier.Config{}), promptHashes(0, storedBlocks)
+			cache.putPrefix(shared)
+
+			// The engine's own cache has the first block.
+			for i := range prompts {
+				stored, missed := test.lengths(i)
+				e := engineCalls{cache, slices.Concat(shared[1:stored], promptHashes(1+i, missed))}
+				e.lookup(tier.FetchRequest{FirstBlock: 1})
+				e.read(len(e.hashes), tier.FetchRequest{FirstBlock: 1})
+			}
+
+			got, tokens := cache.CommonStops(), int64(ns.Layout.BlockTokens)
+			if test.to == 0 && len(got) > 0 {
+				t.Errorf("got %+v, want none", got)
+			}
+			isRight := len(got) == 1 && got[0].FromToken == test.from*tokens && got[0].ToToken == test.to*tokens
+			if test.to > 0 && (!isRight || got[0].Prompts != prompts) {
+				t.Errorf("got %+v, want blocks %d to %d of %d prompts", got, test.from, test.to, prompts)
+			}
+		})
+	}
+}
