@@ -36,6 +36,7 @@ nav:
       - guides/vllm.md
       - guides/sglang.md
       - guides/device-pool.md
+      - guides/check-hits.md
       - guides/gpu-check.md
       - guides/sessions.md
       - guides/failover.md

@@ -25,7 +25,9 @@ tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py 
 tests-transformers := engine_transformers.py engine_transformers_kinds.py engine_pool.py engine_tensors.py
 tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py engine_vllm_tier_serve.py
 tests-lmcache      := engine_lmcache.py engine_lmcache_serve.py
-tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_linker.py engine_sglang_serve.py
+tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_linker.py engine_sglang_serve.py \
+	engine_sglang_check.py
+tests-check        := engine_vllm_check.py
 tests-run          := engine_run.py
 tests-stock        := engine_stock.py
 tests-examples     := engine_examples.py
@@ -101,8 +103,9 @@ test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM conn
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_sglang_budgets.py
 
-# The replays with nodes of 1 GiB take several minutes, and so do the costs of all models' saves. .ci/run leaves
-# them out, except for DeepSeek-V4's costs. Of SGLang's recipes, which need a process for each rank, it runs two.
+# The replays with nodes of 1 GiB take several minutes, and so do the costs of all models' saves and their
+# checks. .ci/run leaves them out, except for DeepSeek-V4's costs.
+# Of SGLang's recipes, which need a process for each rank, it runs two.
 test-shapes: build $(PINNED)/ready $(ENGINES)/ready ## Test public models and SGLang's recipes at their real size, and the hits of recurrent hybrids
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_vllm_shapes.py

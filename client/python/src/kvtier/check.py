@@ -1,4 +1,7 @@
-"""Check that the installed engines are supported, and that this process can write to a kvtier node and read back."""
+"""Check that the installed engines are supported, and that this process can write to a kvtier node and read back.
+
+With --engine, check instead that a running engine answers after a hit from kvtier as after one in its own cache.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from kvtier._hitcheck import command
 from kvtier._integration import releases
 from kvtier._integration.cpu_copies import Cause, NotRegisteredError
 from kvtier._integration.pin_policy import DEFAULT_PAGE_TABLE_BYTES, Allowance
@@ -78,7 +82,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         default="",
         help="check that /dev/shm can hold a vLLM host pool (cpu_bytes_to_use) of this size, e.g. 8GiB",
     )
+    command.add_arguments(parser)
     args = parser.parse_args(argv)
+
+    if args.engine is not None:
+        if args.socket or args.address or args.host_pool:
+            parser.error("--engine calls only the engine: run the check of the node or the host pool separately")
+        return command.run(args)
 
     # Check the engines and this machine's limits first, then the node.
     unsupported = _check_engines()

@@ -50,6 +50,7 @@ GAUGES = {
     "attached": "1 if the scheduler is connected to a responsive kvtier node, and all workers share its cache.",
     "untested_version": "1 if this vLLM release is untested. The cache is then off unless attached is 1.",
     "private": "1 if the engine shares no pages, because its weights have changed or are unknown.",
+    "weights_digested": "1 if the weights have a digest. Otherwise a prefix cache reset makes the engine private.",
     "borrowed_blocks": "Blocks that are read in place from kvtier's memory.",
     "prefill_tokens_per_second": "Prefill rate of one request, from which load timeouts are derived.",
     "pending_saves": "Saves that the workers have not finished.",

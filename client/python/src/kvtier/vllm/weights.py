@@ -49,6 +49,7 @@ class WeightTracker:
 
     Attributes:
         revision: Identifies the weights at startup, for the namespace.
+        can_digest: Whether the tracker can tell that the weights are unchanged after a reset of the prefix cache.
     """
 
     def __init__(self, vllm_config: VllmConfig, *, is_only_cache: bool) -> None:
@@ -75,7 +76,7 @@ class WeightTracker:
         problem = self._startup_problem(sources)
 
         digest = None if problem or not _has_stable_parameters(vllm_config) else self._digest()
-        self._can_digest = digest is not None
+        self.can_digest = digest is not None
         if identity.loads_from_elsewhere(vllm_config) or any(source.has_other_files for source in sources):
             self.revision += f"+{digest.hex()[:32]}" if digest else ""
             problem = problem or ("" if digest else "neither local files, a revision nor a digest cover its weights")
@@ -116,7 +117,7 @@ class WeightTracker:
             return ""
         if self._problem:
             return self._problem
-        if not self._can_digest:
+        if not self.can_digest:
             return "its weights have no digest, and a reset or an update may have changed them: restart the engine"
         if not self._resets_clear_all:
             return "its weights may have changed, and another of its caches may have older blocks: restart the engine"
@@ -256,7 +257,7 @@ class WeightTracker:
             return
 
         # Once the engine's cache is mixed, no digest can change the outcome until it is reset.
-        is_readable = self._can_digest and not self._is_updating and not self._core.model_executor.is_sleeping
+        is_readable = self.can_digest and not self._is_updating and not self._core.model_executor.is_sleeping
         previous_salt = self.base_salt
         self._salts.set_weights(self._digest() if is_readable and self._salts.can_share else None)
         self._is_marked = False
