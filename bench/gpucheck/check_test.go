@@ -68,7 +68,7 @@ func TestPackagedCheck(t *testing.T) {
 		want          []string // the start of each failure
 	}{
 		{"CUDA_STUB_READONLY=1", "--only device dma attention", nil, 1, "passed", []string{"kvtier: skipped"}},
-		{"CUDA_STUB_READONLY=0", "", careless, 1, "not checked", []string{"kvtier: ModuleNotFoundError"}},
+		{"CUDA_STUB_READONLY=0", "", careless, 1, "not checked", []string{"versions: python3 has no vLLM"}},
 		{
 			"KVTIER_SEAL_MEMORY=true", "--only dma", nil, 1, "not checked",
 			[]string{"dma: gpu0, writable", "kvtier: skipped"},

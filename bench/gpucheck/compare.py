@@ -1,28 +1,33 @@
-"""Checks and times one variant of vLLM, through its public interface and with its default settings."""
+"""Checks and times one variant of vLLM, through its public interface and with the user's flags."""
 
+import functools
 import itertools
+import math
 import random
 import statistics
+import sys
 import time
 from collections import Counter
+from pathlib import Path
+from typing import NamedTuple
 
+import engine_flags
 import torch
 import transformers
 import vllm
-from vllm.platforms import current_platform
 from vllm.sampling_params import RequestOutputKind
+
+from kvtier._hitcheck import compare as hits
+from kvtier.vllm import audit
 
 VOCABULARY = 256
 ROUNDS = 5
+PROMPT_TOKENS = 8192
+HBM_PROMPT_TOKENS = 4096  # prefetches get half of the pool
 LONG_PROMPT_TOKENS = 128 << 10
 IDLE_STEPS = 32  # that are timed before the long load
 DECODED_TOKENS = 4096  # at most, by each request whose steps are timed
 WAIT_TIMEOUT = 120  # seconds, for saves to end and for a load to take its path
-
-
-def require_platform(rehearse):
-    if not (current_platform.is_cpu() if rehearse else current_platform.is_cuda()):
-        raise RuntimeError("a rehearsal needs vLLM's CPU build" if rehearse else "vLLM finds no NVIDIA GPU")
 
 
 def long_prompt_tokens(config, args):
@@ -60,13 +65,23 @@ def save_model(directory, args):
     return directory
 
 
-def start_engine(variant, model, args):
-    """Start vLLM with only the settings that the variant needs."""
-    options = {"skip_tokenizer_init": True, "disable_log_stats": False, "enforce_eager": args.rehearse}
-    options["worker_extension_cls"] = "contexts.WorkerExtension"
+def lacks_tokenizer(model):
+    """Return whether a model is a directory without a tokenizer. A multimodal model cannot start without its own."""
+    return Path(model).is_dir() and not any(Path(model).glob("tokenizer*"))
+
+
+def start_engine(variant, model, flags, args):
+    """Start vLLM with the settings that the variant needs, and with the user's flags."""
+    options = {"skip_tokenizer_init": lacks_tokenizer(model), "enforce_eager": args.rehearse}
     options["max_model_len"] = -1  # as long as fits, because a small GPU has no room for the long prompt
     if args.rehearse:
         options["block_size"] = 32
+
+    # Each variant has its own external cache. Of the user's, only the connector's settings count.
+    options |= engine_flags.parse(flags)
+    options.pop("kv_offloading_size", None)
+    settings = engine_flags.connector_settings(options.pop("kv_transfer_config", None))
+    options |= {"disable_log_stats": False, "worker_extension_cls": "contexts.WorkerExtension"}
 
     if variant == "offloading" and args.rehearse:
         spec = {"spec_name": "HostTiering", "spec_module_path": "host_offloading", "cpu_bytes_to_use": args.ram_bytes}
@@ -78,18 +93,34 @@ def start_engine(variant, model, args):
     elif variant == "offloading":
         options["kv_offloading_size"] = args.ram
     elif variant != "none":
+        if args.rehearse:
+            settings["kvtier.load_mode"] = "copy"  # as on a GPU
         options["kv_transfer_config"] = {
             "kv_connector": "KvtierConnector",
             "kv_connector_module_path": "kvtier.vllm",
             "kv_role": "kv_both",
             "kv_load_failure_policy": "recompute",
-            "kv_connector_extra_config": {"kvtier.load_mode": "copy"} if args.rehearse else {},  # as on a GPU
+            "kv_connector_extra_config": settings,
         }
 
     if variant == "kvtier_hbm":
         options["max_num_seqs"] = 1  # only queued requests are prefetched
         options["gpu_memory_utilization"] = 0.8  # as in the Helm chart
     return vllm.LLM(model, tensor_parallel_size=args.tensor_parallel_size, **options)
+
+
+def whole_pages(config, tokens):
+    """Return the length of a prefix near `tokens` that every variant can hit. config is vLLM's configuration."""
+    cache = config.cache_config
+    ranks = config.parallel_config.decode_context_parallel_size
+    page = cache.effective_attention_block_size or cache.block_size * ranks
+
+    # With a draft, vLLM may compute the last page again.
+    pages = max(tokens // page, 2 if config.speculative_config else 1)
+    fitting = (config.model_config.max_model_len - hits.SPARE_TOKENS) // page
+    if not fitting:
+        raise ValueError(f"no page of {page} tokens fits a prompt: raise --max-model-len, or use more GPUs")
+    return min(pages, fitting) * page
 
 
 class Engine:
@@ -106,14 +137,13 @@ class Engine:
         outputs = self._llm.generate([{"prompt_token_ids": prompt} for prompt in prompts], sampling, use_tqdm=False)
         return outputs[-1], time.perf_counter() - start
 
-    def answer(self, prompt):
-        """Return the next tokens and their log probability."""
-        (output,) = self.generate([prompt], 8, logprobs=0)[0].outputs
-        return tuple(output.token_ids), output.cumulative_logprob
+    def time_steps_during_load(self, prompt, tokens, max_tokens):
+        """Load a prompt's first `tokens` tokens while other requests decode in turn, max_tokens each.
 
-    def time_steps_during_load(self, prompt, max_tokens):
-        """Load a prompt while other requests decode in turn, max_tokens each. Times their steps."""
+        Returns whether they were loaded, and the times of the other requests' steps.
+        """
         engine = self._llm.llm_engine
+        before = self.metrics()
 
         def add(name, tokens, count):
             options = {"ignore_eos": True, "detokenize": False, "output_kind": RequestOutputKind.DELTA}
@@ -136,13 +166,15 @@ class Engine:
         engine.abort_request(["decoding"])
 
         # The steps say nothing if the prompt was computed.
-        is_valid = loaded.num_cached_tokens >= 0.9 * len(prompt)
+        change = self.metrics() - before
+        is_whole = loaded.num_cached_tokens + change["kvtier_audit_tokens"] >= tokens
+        is_loaded = is_whole and change["external_prefix_cache_hits"] > 0
         steps = [1e3 * (end - start) for start, end in itertools.pairwise(token_times)]
-        return {
+        return is_loaded, {
             "prompt_tokens": len(prompt),
             "loaded_tokens": loaded.num_cached_tokens,
             "usual_step_ms": statistics.median(steps[:load_start]),
-            "longest_step_ms": max(steps[load_start:], default=None) if is_valid else None,
+            "longest_step_ms": max(steps[load_start:], default=None) if is_loaded else None,
         }
 
     def metrics(self):
@@ -166,29 +198,68 @@ class Engine:
                 raise TimeoutError(f"the saves have not ended in {WAIT_TIMEOUT} s")
             time.sleep(0.1)
 
-    def load(self, prompt, tokens):
-        """Load a prompt's first `tokens` tokens. Returns the checks of the path that they took, and the seconds.
+    def load(self, prompt, tokens, overwrite=False, count=1, **options):
+        """Load a prompt's first `tokens` tokens, and generate at least `count`.
 
         A load is repeated if an audit has shortened it, or if it came before a registration or a prefetch.
+        With overwrite, another prompt first fills the blocks in which vLLM's own cache has held it.
         """
         deadline = time.monotonic() + WAIT_TIMEOUT
         ahead = 1
         while True:
             self.clear_own_cache()
+            if overwrite:
+                self.generate([hits.random_tokens(len(prompt))], 1, extra_args={"kv_transfer_params": hits.NOT_STORED})
+                self.clear_own_cache()
+
             before = self.metrics()
             if self._variant == "kvtier_hbm":  # it waits behind other requests
                 ahead = min(2 * ahead, 32)
-                output, seconds = self.generate([[0]] * ahead + [prompt], 8)
+                output, seconds = self.generate([[0]] * ahead + [prompt], 8, **options)
             else:
-                output, seconds = self.generate([prompt], 1)
+                output, seconds = self.generate([prompt], count, **options)
             change = self.metrics() - before
             checks = path_checks(self._variant, tokens, output.num_cached_tokens, change)
 
             # After a miss, another attempt would only find what this one has saved.
-            missed = output.num_cached_tokens + change["kvtier_audit_tokens"] < tokens
+            missed = output.num_cached_tokens + change["kvtier_audit_tokens"] != tokens
             is_late = time.monotonic() > deadline + (WAIT_TIMEOUT if change["kvtier_audit_tokens"] else 0)
             if all(checks.values()) or missed or is_late:
-                return checks, seconds
+                return Load(checks, seconds, output, change)
+
+
+class Load(NamedTuple):
+    """The result of `Engine.load`."""
+
+    checks: dict  # of the path that the tokens took
+    seconds: float
+    output: vllm.RequestOutput
+    change: Counter  # the increase of each metric
+
+
+class CheckedEngine:
+    """Gives an Engine the interface with which `python -m kvtier.check --engine` compares hits."""
+
+    def __init__(self, engine, max_tokens):
+        self._engine = engine
+        self.max_tokens = max_tokens
+
+    def answer(self, prompt):
+        before = self._engine.metrics()
+        output, _ = self._engine.generate([prompt], hits.NEW_TOKENS, logprobs=hits.TOP_LOGPROBS)
+        return to_answer(output, self._engine.metrics() - before)
+
+    def load(self, prompt, tokens):
+        load = self._engine.load(prompt, tokens, overwrite=True, count=hits.NEW_TOKENS, logprobs=hits.TOP_LOGPROBS)
+        return to_answer(load.output, load.change)
+
+
+def to_answer(output, change):
+    """Convert a request's output. change has the increase of each metric during the request."""
+    steps = output.outputs[0].logprobs[: hits.NEW_TOKENS]
+    logprobs = [{str(token): candidate.logprob for token, candidate in step.items()} for step in steps]
+    has_nan = any(math.isnan(value) for step in logprobs for value in step.values())
+    return hits.Answer(output.num_cached_tokens, change["kvtier_hit_tokens"], [] if has_nan else logprobs)
 
 
 def path_checks(variant, tokens, cached_tokens, change):
@@ -207,51 +278,68 @@ def path_checks(variant, tokens, cached_tokens, change):
     return checks
 
 
-def measure_long_load(engine, llm, rng, args):
-    """Measure how long the load of a long prompt holds up a request that is decoding."""
-    model = llm.llm_engine.model_config
+def measure_long_load(engine, config, rng, args):
+    """Measure how long the load of a long prompt holds up a request that is decoding.
+
+    Returns the checks of that load, and the measurements. config is vLLM's configuration.
+    """
+    model = config.model_config
 
     # On a small GPU, max_model_len is the whole KV cache, which the two requests must share.
     decoded = min(DECODED_TOKENS // args.scale + IDLE_STEPS, model.max_model_len // 4)
-    length = min(long_prompt_tokens(model.hf_text_config, args), model.max_model_len - decoded - 256)
-    prompt = rng.choices(range(VOCABULARY), k=length + 3)
+    room = model.max_model_len - decoded - 256
+
+    # The estimate of the KV cache's size is far too high for latent attention and for recurrent layers.
+    length = max(long_prompt_tokens(model.hf_text_config, args), PROMPT_TOKENS // args.scale)
+    prompt = rng.choices(range(VOCABULARY), k=whole_pages(config, min(length, room)) + hits.SUFFIX_TOKENS)
     engine.generate([prompt], 1)
-    own_hit, _ = engine.generate([prompt], 1)
-    path, _ = engine.load(prompt, own_hit.num_cached_tokens)  # which has its memory registered
+    tokens = engine.generate([prompt], 1)[0].num_cached_tokens
+    checks = engine.load(prompt, tokens).checks  # which has its memory registered
+
     engine.clear_own_cache()
-    return engine.time_steps_during_load(prompt, max_tokens=decoded) | {"path": path}
+    is_loaded, measured = engine.time_steps_during_load(prompt, tokens, max_tokens=decoded)
+    checks["loaded_while_decoding"] = is_loaded
+    return {f"long load: {name}": passed for name, passed in checks.items()}, measured
+
+
+def audits_match(metrics, config):
+    """Return whether the connector's audits, if the model has any, have found no wrong page."""
+    if not metrics["kvtier_auditing"]:
+        return True
+
+    # With FP8 or experts, for example, a block that is computed again may differ by rounding alone.
+    is_noisy = audit.report_only_reason(config, "enforce")
+    max_error = audit.MAX_GPU_ERROR if is_noisy else audit.MAX_ERROR
+    return metrics["kvtier_audits"] > 0 and metrics["kvtier_audit_max_error"] <= max_error
 
 
 def measure(llm, variant, args):
     """Check the answers from loaded prefixes, and time prefills, loads and decoding."""
-    engine, rng, scale = Engine(llm, variant), random.Random(0), args.scale
+    engine, config, rng, scale = Engine(llm, variant), llm.llm_engine.vllm_config, random.Random(0), args.scale
 
     def random_tokens(count):
         return rng.choices(range(VOCABULARY), k=count)
 
     # Each round has a new prompt, which is computed, found in vLLM's own cache, and then loaded.
-    length = (4096 if variant == "kvtier_hbm" else 8192) // scale  # prefetches get half of the pool
-    suffix = random_tokens(3)
-    times, wanted, repeated, loaded = [], [], [], []
+    length = whole_pages(config, (HBM_PROMPT_TOKENS if variant == "kvtier_hbm" else PROMPT_TOKENS) // scale)
+    times = []
     for _ in range(ROUNDS):
-        prompt = random_tokens(length) + suffix
+        prompt = random_tokens(length + hits.SUFFIX_TOKENS)
         _, prefill_seconds = engine.generate([prompt], 1)
         own_hit, own_seconds = engine.generate([prompt], 1)
-        wanted.append(engine.answer(prompt))
-        repeated.append(engine.answer(prompt))
-        checks, load_seconds = engine.load(prompt, own_hit.num_cached_tokens)
-        loaded.append(engine.answer(prompt))
-        times.append((prefill_seconds, own_seconds, load_seconds))
-        if not all(checks.values()):
+        load = engine.load(prompt, own_hit.num_cached_tokens)
+        times.append((prefill_seconds, own_seconds, load.seconds))
+        if not all(load.checks.values()):
             break
+    checks = dict(load.checks)
+    result = {"checks": checks, "prompt_tokens": len(prompt)}
 
-    # Equal pages give equal probabilities, unless the engine's own kernels are not repeatable. The prompts
-    # end alike, so equal answers would mean that wrong pages could go unnoticed.
-    result = {"checks": checks, "vllm": vllm.__version__, "repeatable": repeated == wanted}
-    if not result["repeatable"]:
-        wanted, loaded = ([tokens for tokens, _ in answers] for answers in (wanted, loaded))
-    if variant != "none" and all(checks.values()):
-        checks |= {"answers_match": loaded == wanted, "prefix_matters": len(set(wanted)) > 1}
+    # The answers count even if the pages have taken another path.
+    if variant.startswith("kvtier"):
+        max_tokens = length + hits.SPARE_TOKENS if variant == "kvtier_hbm" else config.model_config.max_model_len
+        log = functools.partial(print, file=sys.stderr)
+        verdict, reason = hits.check_hits([CheckedEngine(engine, max_tokens)], log)
+        checks[f"answers are {verdict.name.lower()}: {reason}"] = verdict is hits.Verdict.RIGHT
 
     # Decoding without reuse shows what a connector costs when nothing hits.
     if variant != "kvtier_hbm":
@@ -261,13 +349,14 @@ def measure(llm, variant, args):
         seconds = [engine.generate([random_tokens(64) for _ in range(requests)], count)[1] for _ in range(ROUNDS)]
         result["decode_tokens_per_s"] = requests * count / statistics.median(seconds)
 
-    if variant in ("offloading", "kvtier") and all(checks.values()):
-        result["long_load"] = measure_long_load(engine, llm, rng, args)
+    if variant in ("offloading", "kvtier") and all(load.checks.values()):
+        long_checks, result["long_load"] = measure_long_load(engine, config, rng, args)
+        checks |= long_checks
 
     if variant.startswith("kvtier"):
         metrics = engine.metrics()
         result["metrics"] = {name: value for name, value in metrics.items() if name.startswith("kvtier_")}
-        checks["audits_match"] = metrics["kvtier_audits"] > 0 and metrics["kvtier_audit_mismatches"] == 0
+        checks["audits_match"] = audits_match(metrics, config)
         checks["no_nan"] = metrics["kvtier_nan_blocks"] == metrics["kvtier_audit_nan_pages"] == 0
         if saved_gib := metrics["kvtier_saved_bytes"] / (1 << 30):
             result["nan_check_ms_per_gib"] = 1e3 * metrics["kvtier_nan_check_seconds"] / saved_gib

@@ -23,6 +23,12 @@ def count_gpus():
         return 0
 
 
+def driver_version():
+    """Return the newest CUDA that the driver supports, such as (13, 0). Raises OSError without a working driver."""
+    version = _call("cuDriverGetVersion")
+    return version // 1000, version % 1000 // 10
+
+
 class WorkerExtension:
     """vLLM adds these methods to each of its workers."""
 

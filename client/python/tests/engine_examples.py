@@ -19,6 +19,9 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from engine_vllm import save_checkpoint
+from engine_vllm_child import transfer_config
+from engine_vllm_models import mamba_hybrid
 from launcher import BINARY, ROOT, Node, Nodes
 
 EXAMPLES = ROOT / "examples"
@@ -206,10 +209,46 @@ def test_gpu_check_finds_a_context_on_another_gpu(package: Path) -> None:
     assert report["failures"] == ["kvtier: kvtier adds a CUDA context: worker 1 on GPU 0"]
 
 
+def test_gpu_check_passes_for_a_model_without_audits(package: Path) -> None:
+    """The model is a recurrent hybrid that needs a flag, and with which the CPU's offloading cannot start."""
+    model = save_checkpoint(package.parent / "model", mamba_hybrid())
+    flags = ["--model", model, "--block-size=128", "--max-model-len=1024", "--dtype=float32"]
+    flags += ["--max-num-batched-tokens=128", "--max-num-seqs=4"]  # the CPU's kernel keeps no state inside a step
+    report = rehearse(package, "--quick", "--only", "dma", "offloading", "kvtier", *flags)
+    assert (report["failures"], report["parts"]["kvtier"]["metrics"]["kvtier_auditing"]) == ([], 0)
+    assert report["parts"]["kvtier"]["long_load"]["loaded_tokens"] % 128 == 0
+    assert [reason.partition(":")[0] for reason in report["missing_baselines"]] == ["offloading"]
+    assert any("supports one KV cache group" in line for line in report["parts"]["offloading"]["log"])
+    assert "log" not in report["parts"]["kvtier"]
+
+
+FAULTY_LOADS = """
+def faulty_load(self, blocks, ids, addresses, on_device=False, load=HostCopier.load):
+    if len(ids) > 40:
+        raise OSError("the long load fails")
+    before = blocks.views[-1].numpy()[ids, -1]
+    load(self, blocks, ids, addresses)
+    blocks.views[-1].numpy()[ids, -1] = before
+
+HostCopier.load = faulty_load
+"""
+
+
+def test_gpu_check_finds_a_stale_layer_and_a_failed_long_load(package: Path) -> None:
+    with (package / "python/kvtier/_integration/blocks.py").open("a") as blocks:
+        blocks.write(FAULTY_LOADS)
+    transfer = json.dumps(transfer_config("/nonexistent.sock"))  # which turns audits off
+    report = rehearse(package, "--quick", "--kv-transfer-config", transfer)
+    assert report["failures"][0].startswith("kvtier: answers are wrong")
+    assert {"kvtier: long load: loaded", "kvtier: long load: loaded_while_decoding"} <= set(report["failures"])
+    assert any("the long load fails" in line for line in report["parts"]["kvtier"]["log"])
+
+
 def test_gpu_check_rehearsal(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs every part, on a CPU and a stub driver that refuses read-only memory."""
     report = rehearse(package, CUDA_STUB_READONLY="0")
     assert (report["verdict"], report["attention_verdict"]) == ("full rehearsal without a GPU passed", "passed")
+    assert report["missing_baselines"] == []
     assert report["contexts"]["kvtier"] == "cannot tell, because the engine has only one GPU"
     long_load = report["parts"]["kvtier"]["long_load"]
     assert long_load["loaded_tokens"] >= 0.98 * long_load["prompt_tokens"]

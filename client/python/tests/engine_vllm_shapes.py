@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from engine_vllm_cuda import CudaEngine, CudaWorker, select_gpu  # isort: split
 
+import argparse
 import contextlib
 import dataclasses
 import json
@@ -24,6 +25,7 @@ from launcher import ROOT, Nodes
 from model_shapes import DEEPSEEK_V4, FP8, MODELS, MTP, QWEN3_5, QWEN3_DFLASH, Model
 from vllm.config import multimodal
 
+from kvtier._hitcheck import compare as hits
 from kvtier._integration.loader import Loader
 from kvtier._transport.connection import Connection
 from kvtier.vllm import compat, windows
@@ -132,16 +134,21 @@ def sample_only(_: CudaWorker, sequence: Any, tokens: int, drafts: Any) -> list[
     return [7] if sequence.computed + tokens >= len(sequence.digests) else []
 
 
-@each_model
-def test_cost_of_saves(start: Start, monkeypatch: pytest.MonkeyPatch, model: Model) -> None:
-    """The documented figures are the budgets. Other tests check the bytes, so no worker computes or copies any."""
+def skip_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give new engines a large cache, in which no worker computes or copies anything."""
     monkeypatch.setattr("engine_vllm_cuda._CACHE_BYTES", 8 << 30)
-    engine = start(model, max_model_len=model.long_prompt + 200, max_num_batched_tokens=8192)
     monkeypatch.setattr(CudaWorker, "_compute", sample_only)
     monkeypatch.setattr(CudaWorker, "receive", lambda _, step: step)
     monkeypatch.setattr("kvtier._integration.nans.PageCheck.find_faults", lambda _, addresses: addresses == 0)
     for method in ("load", "save"):
         monkeypatch.setattr(f"kvtier._integration.blocks.HostCopier.{method}", lambda *_, **__: None)
+
+
+@each_model
+def test_cost_of_saves(start: Start, monkeypatch: pytest.MonkeyPatch, model: Model) -> None:
+    """The documented figures are the budgets. Other tests check the bytes, so no worker computes or copies any."""
+    skip_bytes(monkeypatch)
+    engine = start(model, max_model_len=model.long_prompt + 200, max_num_batched_tokens=8192)
     engine.run([500], new=1)  # sends the layout
     for worker in engine.workers:
         worker.connector.worker.link.namespace()  # its registration is no part of a save
@@ -160,6 +167,55 @@ def test_cost_of_saves(start: Start, monkeypatch: pytest.MonkeyPatch, model: Mod
         check_size_of_long_load(engine, model.long_prompt)
     row = f"| {model.name} | {model.long_prompt:,} | {mib:,.0f} | {rpcs} | {decoding:.2f} | {with_sessions:.2f} |"
     assert row in (ROOT / "docs/reference/models.md").read_text().splitlines(), row
+
+
+class HitLengths:
+    """Lets the check of an engine's hits see their real lengths. The answers stand for right pages."""
+
+    def __init__(self, engine: CudaEngine, max_tokens: int) -> None:
+        self._engine = engine
+        self.max_tokens = max_tokens
+
+    def answer(self, tokens: list[int]) -> hits.Answer:
+        before = self._engine.metric("hit_tokens")
+        request = self._engine.add(tokens, hits.NEW_TOKENS)
+        self._engine.drain()
+        loaded = int(self._engine.metric("hit_tokens") - before)
+        return hits.Answer(self._engine.first_computed[request.request_id], loaded, [{"token": -len(tokens)}])
+
+    def load(self, tokens: list[int], _: int) -> hits.Answer:
+        self._engine.clear_vllm_cache()
+        return self.answer(tokens)
+
+
+@each_model
+def test_checks_find_hits_to_compare(start: Start, monkeypatch: pytest.MonkeyPatch, model: Model) -> None:
+    """Both `kvtier.check --engine` and the GPU check need a hit from kvtier that is as long as vLLM's own."""
+    monkeypatch.syspath_prepend(ROOT / "bench/gpucheck")
+    import compare
+    import engine_flags
+
+    # The GPU check takes the documented flags.
+    flags = [f"--{name}={json.dumps(v) if isinstance(v, dict) else v}" for name, v in model.flags.items()]
+    assert engine_flags.parse(flags).keys() == model.flags.keys()
+
+    skip_bytes(monkeypatch)
+    engine = start(model, max_model_len=25_000, max_num_batched_tokens=8192)
+    lengths, lines = HitLengths(engine, 25_000), []
+    assert hits.check_hits([lengths], lines.append)[0] is hits.Verdict.RIGHT, lines
+    assert all(line.startswith("ok") for line in lines), lines
+
+    config = engine.core.vllm_config
+    args = argparse.Namespace(
+        tensor_parallel_size=config.parallel_config.tensor_parallel_size, scale=1, ram_bytes=8 << 30
+    )
+    assert compare.long_prompt_tokens(config.model_config.hf_text_config, args) > 0
+    timed = prompt(compare.whole_pages(config, compare.PROMPT_TOKENS) + hits.SUFFIX_TOKENS)
+    lengths.answer(timed)
+    own = lengths.answer(timed)
+    loaded = lengths.load(timed, own.cached_tokens)
+    assert (own.kvtier_tokens, loaded.cached_tokens, loaded.kvtier_tokens) == (0, own.cached_tokens, own.cached_tokens)
+    assert own.cached_tokens > compare.PROMPT_TOKENS / 2
 
 
 def check_size_of_long_load(engine: CudaEngine, tokens: int) -> None:
