@@ -1,8 +1,8 @@
 """The entry point that vLLM loads in each of its processes, before it has a configuration.
 
 It gives the adapters two things that vLLM's connector interface does not: the engine core, and a call in
-each worker before that loads its model. It also installs the hooks of `inputs`. An engine without a KV connector
-is left alone.
+each worker before that loads its model. It also installs the hooks of `inputs`, and registers the connector's name.
+An engine without a KV connector is left alone.
 """
 
 from __future__ import annotations
@@ -59,6 +59,20 @@ def register() -> None:
 
     EngineCore._initialize_kv_caches = record_core
     WorkerWrapperBase.init_device = observe_worker
+    _register_connector()
+
+
+def _register_connector() -> None:
+    """Let vLLM find the connector by its name alone.
+
+    The API server does that for the statistics of a MultiConnector's children, and stops if it fails.
+    """
+    try:
+        from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+        KVConnectorFactory.register_connector("KvtierConnector", "kvtier.vllm", "KvtierConnector")
+    except (ImportError, AttributeError, TypeError, ValueError) as e:
+        log.warning("kvtier: cannot register the connector, so it will not work in a MultiConnector: %s", e)
 
 
 def engine_core(vllm_config: VllmConfig) -> EngineCore | None:

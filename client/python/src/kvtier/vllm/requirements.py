@@ -61,8 +61,9 @@ _CONFIG: Requirements = {
     "vllm.v1.core.kv_cache_coordinator:KVCacheCoordinator": ("single_type_managers", "find_longest_cache_hit"),
 }
 
-# What `weights` and `loaded` use, in every adapter that runs inside vLLM.
+# What `plugin`, `weights` and `loaded` use, in every adapter that runs inside vLLM.
 _WEIGHTS: Requirements = {
+    "vllm.distributed.kv_transfer.kv_connector.factory:KVConnectorFactory": ("register_connector",),
     "vllm.v1.engine.core:EngineCore": (
         *("_initialize_kv_caches", "vllm_config", "model_executor", "scheduler", "collective_rpc"),
         *("reset_prefix_cache", "reset_encoder_cache", "resume_scheduler", "wake_up", "set_weight_version"),
