@@ -228,7 +228,8 @@ def faulty_load(self, blocks, ids, addresses, on_device=False, load=HostCopier.l
         raise OSError("the long load fails")
     before = blocks.views[-1].numpy()[ids, -1]
     load(self, blocks, ids, addresses)
-    blocks.views[-1].numpy()[ids, -1] = before
+    if len(ids) > 8:  # the connector would notice a fault in the few blocks that it copies at startup
+        blocks.views[-1].numpy()[ids, -1] = before
 
 HostCopier.load = faulty_load
 """
