@@ -25,7 +25,9 @@ tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py 
 tests-transformers := engine_transformers.py engine_transformers_kinds.py engine_pool.py engine_tensors.py
 tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py engine_vllm_tier_serve.py
 tests-lmcache      := engine_lmcache.py engine_lmcache_serve.py
-tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_linker.py engine_sglang_serve.py
+tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_linker.py engine_sglang_serve.py \
+	engine_sglang_check.py
+tests-check        := engine_vllm_check.py
 tests-run          := engine_run.py
 tests-stock        := engine_stock.py
 tests-examples     := engine_examples.py
@@ -85,9 +87,9 @@ test-vllm-releases: build $(PINNED)/ready ## Check each supported vLLM release's
 # One seed, or a range. Each takes about two seconds.
 SEEDS ?= 0-29
 
-test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads, windows and batching, and random traffic from SEEDS
+test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads, windows, status and batching, and random traffic from SEEDS
 	KVTIER_SEEDS=$(SEEDS) $(call wheel-pytest,$(PINNED)) -rfx \
-		$(addprefix client/python/tests/engine_vllm_,stalls.py shared_loads.py windows.py batching.py random.py)
+		$(addprefix client/python/tests/engine_vllm_,stalls.py shared_loads.py windows.py status.py batching.py random.py)
 
 test-capacity: build $(PINNED)/ready ## Compare trace record and capacity with the prefill of vLLM's schedulers on three nodes
 	$(call wheel-pytest,$(PINNED)) client/python/tests/engine_vllm_capacity.py
@@ -101,8 +103,9 @@ test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM conn
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_sglang_budgets.py
 
-# The replays with nodes of 1 GiB take several minutes, and so do the costs of all models' saves. .ci/run leaves
-# them out, except for DeepSeek-V4's costs. Of SGLang's recipes, which need a process for each rank, it runs two.
+# The replays with nodes of 1 GiB take several minutes, and so do the costs of all models' saves and their
+# checks. .ci/run leaves them out, except for DeepSeek-V4's costs.
+# Of SGLang's recipes, which need a process for each rank, it runs two.
 test-shapes: build $(PINNED)/ready $(ENGINES)/ready ## Test public models and SGLang's recipes at their real size, and the hits of recurrent hybrids
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_vllm_shapes.py
