@@ -134,21 +134,22 @@ def sample_only(_: CudaWorker, sequence: Any, tokens: int, drafts: Any) -> list[
     return [7] if sequence.computed + tokens >= len(sequence.digests) else []
 
 
-def skip_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give new engines a large cache, in which no worker computes or copies anything."""
+def start_without_bytes(start: Start, monkeypatch: pytest.MonkeyPatch, model: Model, max_tokens: int) -> CudaEngine:
+    """Start an engine with a large cache. Once it has tested its copies, no worker computes or copies anything."""
     monkeypatch.setattr("engine_vllm_cuda._CACHE_BYTES", 8 << 30)
+    engine = start(model, max_model_len=max_tokens, max_num_batched_tokens=8192)
     monkeypatch.setattr(CudaWorker, "_compute", sample_only)
     monkeypatch.setattr(CudaWorker, "receive", lambda _, step: step)
     monkeypatch.setattr("kvtier._integration.nans.PageCheck.find_faults", lambda _, addresses: addresses == 0)
     for method in ("load", "save"):
         monkeypatch.setattr(f"kvtier._integration.blocks.HostCopier.{method}", lambda *_, **__: None)
+    return engine
 
 
 @each_model
 def test_cost_of_saves(start: Start, monkeypatch: pytest.MonkeyPatch, model: Model) -> None:
     """The documented figures are the budgets. Other tests check the bytes, so no worker computes or copies any."""
-    skip_bytes(monkeypatch)
-    engine = start(model, max_model_len=model.long_prompt + 200, max_num_batched_tokens=8192)
+    engine = start_without_bytes(start, monkeypatch, model, model.long_prompt + 200)
     engine.run([500], new=1)  # sends the layout
     for worker in engine.workers:
         worker.connector.worker.link.namespace()  # its registration is no part of a save
@@ -199,8 +200,7 @@ def test_checks_find_hits_to_compare(start: Start, monkeypatch: pytest.MonkeyPat
     flags = [f"--{name}={json.dumps(v) if isinstance(v, dict) else v}" for name, v in model.flags.items()]
     assert engine_flags.parse(flags).keys() == model.flags.keys()
 
-    skip_bytes(monkeypatch)
-    engine = start(model, max_model_len=25_000, max_num_batched_tokens=8192)
+    engine = start_without_bytes(start, monkeypatch, model, 25_000)
     lengths, lines = HitLengths(engine, 25_000), []
     assert hits.check_hits([lengths], lines.append)[0] is hits.Verdict.RIGHT, lines
     assert all(line.startswith("ok") for line in lines), lines
