@@ -30,11 +30,17 @@ DECODED_TOKENS = 4096  # at most, by each request whose steps are timed
 WAIT_TIMEOUT = 120  # seconds, for saves to end and for a load to take its path
 
 
-def long_prompt_tokens(config, args):
+def cache_shape(model):
+    """Return the layers, KV heads and head size of a vllm ModelConfig. Where layers differ, these are the largest."""
+    heads = 1 if model.use_mla else model.get_total_num_kv_heads()
+    return model.get_total_num_hidden_layers(), heads, model.get_head_size()
+
+
+def long_prompt_tokens(layers, heads, head_size, args):
     """Return the length of the long prompt, whose 16-bit KV cache must fit half of the RAM tier."""
-    head_size = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
-    heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
-    token_bytes = 4 * config.num_hidden_layers * max(heads, args.tensor_parallel_size) * head_size
+    token_bytes = 4 * layers * max(heads, args.tensor_parallel_size) * head_size
+    if not token_bytes:  # the model has no attention
+        return PROMPT_TOKENS // args.scale
     return min(LONG_PROMPT_TOKENS // args.scale, args.ram_bytes // 2 // token_bytes)
 
 
@@ -51,7 +57,8 @@ def save_model(directory, args):
         vocab_size=VOCABULARY,
         initializer_range=(128 * heads) ** -0.5,
     )
-    config.max_position_embeddings = long_prompt_tokens(config, args) + DECODED_TOKENS // args.scale + 512
+    longest = long_prompt_tokens(config.num_hidden_layers, heads, config.head_dim, args)
+    config.max_position_embeddings = longest + DECODED_TOKENS // args.scale + 512
     model = transformers.LlamaForCausalLM(config).requires_grad_(False)
 
     # Attention must be sharp enough for the prefix to matter. But layers that change much would amplify
@@ -290,7 +297,7 @@ def measure_long_load(engine, config, rng, args):
     room = model.max_model_len - decoded - 256
 
     # The estimate of the KV cache's size is far too high for latent attention and for recurrent layers.
-    length = max(long_prompt_tokens(model.hf_text_config, args), PROMPT_TOKENS // args.scale)
+    length = max(long_prompt_tokens(*cache_shape(model), args), PROMPT_TOKENS // args.scale)
     prompt = rng.choices(range(VOCABULARY), k=whole_pages(config, min(length, room)) + hits.SUFFIX_TOKENS)
     engine.generate([prompt], 1)
     tokens = engine.generate([prompt], 1)[0].num_cached_tokens

@@ -22,8 +22,8 @@ import pytest
 from engine_vllm_budgets import counting, finish_saves
 from engine_vllm_sim import WrongPageError
 from launcher import ROOT, Nodes
-from model_shapes import DEEPSEEK_V4, FP8, MODELS, MTP, QWEN3_5, QWEN3_DFLASH, Model
-from vllm.config import multimodal
+from model_shapes import DEEPSEEK_V4, FP8, MODELS, MTP, QWEN3_5, QWEN3_DFLASH, Model, dimensions
+from vllm.config import ModelConfig, multimodal
 
 from kvtier._hitcheck import compare as hits
 from kvtier._integration.loader import Loader
@@ -209,13 +209,27 @@ def test_checks_find_hits_to_compare(start: Start, monkeypatch: pytest.MonkeyPat
     args = argparse.Namespace(
         tensor_parallel_size=config.parallel_config.tensor_parallel_size, scale=1, ram_bytes=8 << 30
     )
-    assert compare.long_prompt_tokens(config.model_config.hf_text_config, args) > 0
+    assert compare.long_prompt_tokens(*compare.cache_shape(config.model_config), args) > 0
     timed = prompt(compare.whole_pages(config, compare.PROMPT_TOKENS) + hits.SUFFIX_TOKENS)
     lengths.answer(timed)
     own = lengths.answer(timed)
     loaded = lengths.load(timed, own.cached_tokens)
     assert (own.kvtier_tokens, loaded.cached_tokens, loaded.kvtier_tokens) == (0, own.cached_tokens, own.cached_tokens)
     assert own.cached_tokens > compare.PROMPT_TOKENS / 2
+
+
+def test_gpu_check_sizes_a_model_whose_layers_differ(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gemma 4's configuration raises an error if it is asked for one head size."""
+    monkeypatch.syspath_prepend(ROOT / "bench/gpucheck")
+    import compare
+
+    gemma4 = dimensions("Gemma4ForCausalLM", "gemma4_text", 6, 32, 16, 256, 5376, global_head_dim=512)
+    (tmp_path / "config.json").write_text(json.dumps(gemma4))
+    model = ModelConfig(str(tmp_path), skip_tokenizer_init=True)
+    with pytest.raises(RuntimeError, match="per-layer"):
+        _ = model.hf_text_config.head_dim
+    args = argparse.Namespace(tensor_parallel_size=2, scale=1, ram_bytes=6 << 30)
+    assert compare.long_prompt_tokens(*compare.cache_shape(model), args) == 16384
 
 
 def check_size_of_long_load(engine: CudaEngine, tokens: int) -> None:
