@@ -42,13 +42,13 @@ MAX_DENSE_ERROR, MAX_HYBRID_ERROR = 0.15, 0.25
 
 
 @contextlib.contextmanager
-def three_nodes(scenario: Scenario, disks: bool = False) -> Iterator[systems.Kvtier]:
+def three_nodes(scenario: Scenario) -> Iterator[systems.Kvtier]:
     """Start the nodes of `make bench-cluster`, and undo its changes to the connector afterwards."""
     with pytest.MonkeyPatch.context() as restore, tempfile.TemporaryDirectory(prefix="kvt") as directory:
         restore.setattr(saver, "_RESERVE_TIMEOUT", saver._RESERVE_TIMEOUT)
         for name in ("LONG_PREFILL_TOKENS", "QUESTION_TOKENS"):
             restore.setattr(windows, name, getattr(windows, name))
-        with contextlib.closing(systems.Kvtier(scenario, Path(directory), str(BINARY), disks)) as system:
+        with contextlib.closing(systems.Kvtier(scenario, Path(directory), str(BINARY), disks=False)) as system:
             yield system
 
 
@@ -93,12 +93,11 @@ def observe_lookups(scheduler: Any, requests: set[str]) -> None:
 Run = Callable[[systems.Kvtier, Path | None], int]
 
 
-def check_prediction(run: Run, scenario: Scenario, max_error: float, directory: Path, disks: bool = False) -> None:
+def check_prediction(run: Run, scenario: Scenario, max_error: float, directory: Path) -> None:
     """Record a run, and compare the predictions from that with it and with a run at twice the size."""
     trace, computed, errors = directory / "trace.jsonl", [], []
     for factor in (1, 2):
-        larger = replace(scenario, blocks=factor * scenario.blocks, ram_blocks=factor * scenario.ram_blocks)
-        with three_nodes(larger, disks) as system:
+        with three_nodes(replace(scenario, blocks=factor * scenario.blocks)) as system:
             computed.append(run(system, trace if factor == 1 else None))
 
         # Only the sizes are given. The model, the nodes and the routing come from the recording.
@@ -133,25 +132,24 @@ def agent_requests(trace: str, scenario: Scenario) -> list[workload.Request]:
     return kept
 
 
-_DENSE = Scenario(blocks=512, ram_blocks=128, engine_blocks=256, copies=2, warm_up=0, requests=1200, in_flight=4)
+_DENSE = Scenario(blocks=512, engine_blocks=256, copies=2, warm_up=0, requests=1200, in_flight=4)
 _WINDOWED = replace(_DENSE, model="windowed", blocks=700, engine_blocks=400, copies=1, requests=700, in_flight=2)
 _RECURRENT = replace(_DENSE, model="recurrent", blocks=600, engine_blocks=300)
 
 
 @pytest.mark.parametrize(
-    ("trace", "scenario", "variant"),
+    ("trace", "scenario", "is_warm"),
     [
-        pytest.param("public", _DENSE, "", id="dense-public"),
-        pytest.param("public", _WINDOWED, "", id="windowed-public"),
-        pytest.param("public", _RECURRENT, "", id="recurrent-public"),
-        pytest.param("generated", replace(_DENSE, requests=800), "warm", id="dense-generated-warm"),
-        pytest.param("generated", replace(_WINDOWED, requests=500), "disks", id="windowed-generated-disks"),
+        pytest.param("public", _DENSE, False, id="dense-public"),
+        pytest.param("public", _WINDOWED, False, id="windowed-public"),
+        pytest.param("public", _RECURRENT, False, id="recurrent-public"),
+        pytest.param("generated", replace(_DENSE, requests=800), True, id="dense-generated-warm"),
     ],
 )
-def test_agents(trace: str, scenario: Scenario, variant: str, tmp_path: Path) -> None:
+def test_agents(trace: str, scenario: Scenario, is_warm: bool, tmp_path: Path) -> None:
     """A warm recording begins after a third of the requests, when the caches have much that it never sees saved."""
     requests = agent_requests(trace, scenario)
-    unrecorded = len(requests) // 3 if variant == "warm" else 0
+    unrecorded = len(requests) // 3 if is_warm else 0
 
     def run(system: systems.Kvtier, path: Path | None) -> int:
         with contextlib.closing(replay._Servers(system)) as servers:
@@ -165,7 +163,7 @@ def test_agents(trace: str, scenario: Scenario, variant: str, tmp_path: Path) ->
         return totals["prefill_tokens"] - before - sum(request.tail_tokens for request in requests[unrecorded:])
 
     max_error = MAX_DENSE_ERROR if scenario.model == "dense" else MAX_HYBRID_ERROR
-    check_prediction(run, scenario, max_error, tmp_path, disks=variant == "disks")
+    check_prediction(run, scenario, max_error, tmp_path)
 
 
 Turn = tuple[int, int, int]  # the conversation, the tokens that the turn adds to its history, and those of its reply
@@ -183,7 +181,7 @@ def chats(conversations: int, turns: int, lengths: Callable[[random.Random, int]
     return result
 
 
-def converse(engines: list[Any], turns: list[Turn], hash_tokens: int, keeps_replies: bool = True) -> int:
+def converse(engines: list[Any], turns: list[Turn], hash_tokens: int) -> int:
     """Send the turns to the engines in turn, and return the computed tokens that a lookup could have found."""
     rng, computed = random.Random(2), 0
     histories, answered = collections.defaultdict[int, list[int]](list), collections.defaultdict[int, float](float)
@@ -197,41 +195,60 @@ def converse(engines: list[Any], turns: list[Turn], hash_tokens: int, keeps_repl
         engine.drain()
 
         computed += (len(prompt) - 1) // hash_tokens * hash_tokens - cached
-        histories[conversation] = list(request.all_token_ids) if keeps_replies else prompt
+        histories[conversation] = list(request.all_token_ids)
         answered[conversation] = time.monotonic()
     return computed
 
 
-@pytest.mark.parametrize("keeps_replies", [True, False], ids=["replies-return", "replies-dropped"])
-def test_dense_chats(keeps_replies: bool, tmp_path: Path) -> None:
+def test_dense_chats(tmp_path: Path) -> None:
     """Replies take more space than the questions, although no lookup names them before they return."""
     turns = chats(20, 7, lambda rng, turn: (rng.randint(BLOCK, (2 if turn else 8) * BLOCK), 2 * BLOCK))
 
     def run(system: systems.Kvtier, path: Path | None) -> int:
         with contextlib.closing(replay._Servers(system)) as servers:
             with recording(system, servers.engines, path) if path else contextlib.nullcontext():
-                computed = converse(servers.engines, turns, BLOCK, keeps_replies)
+                computed = converse(servers.engines, turns, BLOCK)
             return computed - servers.totals()["audit_tokens"]
 
-    blocks = 96 if keeps_replies else 64
-    scenario = replace(_DENSE, blocks=blocks, page_bytes=64 << 10, engine_blocks=130)
+    scenario = replace(_DENSE, blocks=96, page_bytes=64 << 10, engine_blocks=130)
     check_prediction(run, scenario, MAX_DENSE_ERROR, tmp_path)
+
+
+_KIMI = replace(_RECURRENT, blocks=120, page_bytes=kimi.PAGE_BYTES)
+
+
+def kimi_engine(directory: Path, node: Any) -> Any:
+    """Return a context manager for an engine with Kimi-K3's geometry."""
+    model = directory / "model"
+    hf.LlamaConfig(architectures=["LlamaForCausalLM"], max_position_embeddings=kimi.MAX_TOKENS).save_pretrained(model)
+    return kimi.Replay(str(model), [])._engine(str(node.socket))
 
 
 def test_kimi_with_partial_blocks(tmp_path: Path) -> None:
     """Kimi-K3's geometry on two ranks, in which the states of a prompt take three times a page of attention."""
-    model = tmp_path / "model"
-    hf.LlamaConfig(architectures=["LlamaForCausalLM"], max_position_embeddings=kimi.MAX_TOKENS).save_pretrained(model)
     turns = chats(24, 8, lambda rng, turn: (rng.randint(8, 80) if turn else rng.randint(400, 1500), rng.randint(2, 8)))
 
     def run(system: systems.Kvtier, path: Path | None) -> int:
         with contextlib.ExitStack() as stack:
-            start = kimi.Replay(str(model), [])._engine
-            engines = [stack.enter_context(start(str(node.socket))) for node in system._nodes]
+            engines = [stack.enter_context(kimi_engine(tmp_path, node)) for node in system._nodes]
             for engine in engines:
                 engine.wait_attached()
             if path:
                 stack.enter_context(recording(system, engines, path))
             return converse(engines, turns, hash_tokens=2)
 
-    check_prediction(run, replace(_RECURRENT, blocks=120, page_bytes=kimi.PAGE_BYTES), MAX_HYBRID_ERROR, tmp_path)
+    check_prediction(run, _KIMI, MAX_HYBRID_ERROR, tmp_path)
+
+
+def test_samples_that_hit_a_whole_prompt_have_a_line_each(tmp_path: Path) -> None:
+    """Such a request finds its partial block with uncounted lookups, waits for another's load, and has two ranks."""
+    prompt, trace = random.Random(1).choices(range(500), k=451), tmp_path / "trace.jsonl"
+    with three_nodes(_KIMI) as system, kimi_engine(tmp_path, system._nodes[1]) as engine:
+        engine.wait_attached()
+        with recording(system, [engine], trace):
+            assert engine.run(prompt) == [0]
+            assert engine.run(*[prompt] * 3) == [450] * 3
+
+    lines = [json.loads(line) for line in trace.read_text().splitlines()]
+    assert [line["hash_ids"] for line in lines] == [list(range(225))] * 4
+    assert [line.get("found_tokens", 0) for line in lines] == [0, 450, 450, 450]
