@@ -1937,6 +1937,9 @@ type LookupRequest struct {
 	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
 	Uncounted bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	// The engine's measured or configured prefill rate, from which the node derives the time that hits save. It
+	// affects no load. 0: unknown.
+	PrefillTokensPerSecond float64 `protobuf:"fixed64,8,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
 	// What a trace needs to know about the request behind a counted lookup of a prefix. Absent: the engine has
 	// the blocks before first_block, and they are unknown. Release 0.3 ignores this field.
 	Prompt        *Prompt `protobuf:"bytes,7,opt,name=prompt,proto3" json:"prompt,omitempty"`
@@ -2014,6 +2017,13 @@ func (x *LookupRequest) GetUncounted() bool {
 		return x.Uncounted
 	}
 	return false
+}
+
+func (x *LookupRequest) GetPrefillTokensPerSecond() float64 {
+	if x != nil {
+		return x.PrefillTokensPerSecond
+	}
+	return 0
 }
 
 func (x *LookupRequest) GetPrompt() *Prompt {
@@ -5259,7 +5269,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12#\n" +
 	"\rsibling_sizes\x18\x02 \x03(\rR\fsiblingSizes\x12+\n" +
-	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\x83\x02\n" +
+	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\xbe\x02\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5267,7 +5277,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vfirst_block\x18\x04 \x01(\rR\n" +
 	"firstBlock\x12(\n" +
 	"\x04mode\x18\x05 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1c\n" +
-	"\tuncounted\x18\x06 \x01(\bR\tuncounted\x12)\n" +
+	"\tuncounted\x18\x06 \x01(\bR\tuncounted\x129\n" +
+	"\x19prefill_tokens_per_second\x18\b \x01(\x01R\x16prefillTokensPerSecond\x12)\n" +
 	"\x06prompt\x18\a \x01(\v2\x11.kvtier.v1.PromptR\x06prompt\"\x90\x01\n" +
 	"\x06Prompt\x12)\n" +
 	"\x10preceding_hashes\x18\x01 \x01(\fR\x0fprecedingHashes\x12#\n" +
