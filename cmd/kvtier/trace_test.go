@@ -94,6 +94,7 @@ func TestCapacityOnRecordings(t *testing.T) {
 		{[]string{dense, otherModel}, "", exitOK, "128 B per token", "ignoring"},
 		{[]string{dense + `, "missed_nodes": 1`}, "", exitOK, "warning: the recording has missed 1 node", ""},
 		{[]string{dense + `, "obstacle": 1`}, "", exitOK, "warning: the recording lacks the start of 1 request", ""},
+		{[]string{dense + `, "found_tokens": 16`}, "", exitOK, "warning: many conversations began before", ""},
 		{[]string{old}, "", exitOK, "warning: kvtier 0.3 has recorded this trace", ""},
 		{[]string{old, dense}, "", exitUsage, "only some of its lines have sizes", ""},
 		{[]string{recurrent}, "", exitOK, "and 1 MiB per state", ""},

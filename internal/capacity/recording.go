@@ -49,6 +49,9 @@ func (c *Config) UseRecording(replacesSize bool) error {
 	warn(withoutStart, "request", "the recording lacks the start of %s, because an engine's package is older than 0.4")
 
 	c.Requests = sim.FromRecording(c.Requests)
+	if c.isShortForWarmCaches() {
+		c.Warnings = append(c.Warnings, warmCachesWarning)
+	}
 	if replacesSize {
 		for i := range c.Requests {
 			c.Requests[i].Details.Attention = c.BytesPerToken * c.Requests[i].BlockTokens
@@ -59,6 +62,21 @@ func (c *Config) UseRecording(replacesSize bool) error {
 	mostRequested := c.models()[0]
 	c.BytesPerToken, c.BlockTokens = mostRequested.BytesPerToken, mostRequested.BlockTokens
 	return nil
+}
+
+const warmCachesWarning = "many conversations began before the recording, and what the nodes had evicted by then " +
+	"looks new; larger sizes may prefill far less than predicted, so record for longer"
+
+// isShortForWarmCaches reports whether the tokens that were stored before a recording exceed a tenth of those that
+// look new in it. Only those that were still stored can be counted, but they show that there may be others.
+func (c *Config) isShortForWarmCaches() bool {
+	var earlier, looksNew int64
+	for i := range c.Requests {
+		d := c.Requests[i].Details
+		earlier += max(d.FoundTokens-d.SeenTokens, 0)
+		looksNew += c.Requests[i].InputTokens - max(d.FoundTokens, d.SeenTokens)
+	}
+	return earlier > looksNew/10
 }
 
 // checkRecorded returns why the replay would be wrong for a line, or nil.

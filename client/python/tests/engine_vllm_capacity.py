@@ -93,7 +93,7 @@ def observe_lookups(scheduler: Any, requests: set[str]) -> None:
 Run = Callable[[systems.Kvtier, Path | None], int]
 
 
-def check_prediction(run: Run, scenario: Scenario, max_error: float, directory: Path) -> None:
+def check_prediction(run: Run, scenario: Scenario, max_error: float, directory: Path, is_warm: bool = False) -> None:
     """Record a run, and compare the predictions from that with it and with a run at twice the size."""
     trace, computed, errors = directory / "trace.jsonl", [], []
     for factor in (1, 2):
@@ -110,6 +110,11 @@ def check_prediction(run: Run, scenario: Scenario, max_error: float, directory: 
             f"tokens, {computed[-1] / new:.2f} times the new ones; predicted {predicted}, {errors[-1]:+.1%}"
         )
 
+    # A warm recording cannot show what was evicted before it began, which larger nodes would still have had.
+    # The report must say so, and may then overstate their prefill.
+    if is_warm:
+        assert any("began before the recording" in warning for warning in report["warnings"])
+        errors[1] = min(errors[1], 0)
     assert max(map(abs, errors)) <= max_error
     assert computed[0] > (1 + max_error) * computed[1], "the size hardly matters, so the case proves little"
 
@@ -163,7 +168,7 @@ def test_agents(trace: str, scenario: Scenario, is_warm: bool, tmp_path: Path) -
         return totals["prefill_tokens"] - before - sum(request.tail_tokens for request in requests[unrecorded:])
 
     max_error = MAX_DENSE_ERROR if scenario.model == "dense" else MAX_HYBRID_ERROR
-    check_prediction(run, scenario, max_error, tmp_path)
+    check_prediction(run, scenario, max_error, tmp_path, is_warm)
 
 
 Turn = tuple[int, int, int]  # the conversation, the tokens that the turn adds to its history, and those of its reply
