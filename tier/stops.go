@@ -44,7 +44,7 @@ type CommonStop struct {
 	Tenant string
 	Model  string // as in ModelTraffic
 
-	// The lowest and the highest of those positions, in tokens. A position is the start of the first block that missed.
+	// The lowest and the highest of those positions, in tokens. A position is the start of the first absent block.
 	FromToken, ToToken int64
 	// The prompts that stop there, and all that were examined.
 	Stopped, Prompts int

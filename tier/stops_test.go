@@ -49,3 +49,22 @@ func TestCommonStops(t *testing.T) {
 		})
 	}
 }
+
+// A prompt that misses for lack of a window still matches as far as its full attention is stored.
+func TestMissingWindowDoesNotMoveTheStop(t *testing.T) {
+	t.Parallel()
+	const prompts, storedBlocks = 20, 30
+	ns := slidingWindowNamespace()
+	fullAttention := ns.Layout.AllParts().Minus(ns.Layout.TrailingParts())
+	cache := openCache(t, ns, 16*mib, tier.Config{})
+	for i := range prompts {
+		e := engineCalls{cache, promptHashes(i, storedBlocks+10)}
+		e.put(e.hashes[:storedBlocks], 0, fullAttention, tier.CommitOptions{})
+		e.lookup(tier.FetchRequest{})
+	}
+
+	got, want := cache.CommonStops(), storedBlocks*int64(ns.Layout.BlockTokens)
+	if len(got) != 1 || got[0].FromToken != want || got[0].ToToken != want {
+		t.Errorf("got %+v, want one stop at token %d", got, want)
+	}
+}

@@ -284,7 +284,7 @@ func (f *fetch) countMissesLocked(req *FetchRequest, misses []paging.MissRange, 
 
 	// A lookup stores its total under its first missed block. Those blocks may span several ranges
 	// here, so the remainder carries over to the next range. A fetch consumes the entry.
-	alreadyCounted, total := 0, 0
+	alreadyCounted, total, isNewPrompt := 0, 0, false
 	absent := make([]paging.MissRange, 0, 4)
 	for i, miss := range misses {
 		key := h.catalog.index.hash(n.num, &hashes[miss.Block])
@@ -293,8 +293,8 @@ func (f *fetch) countMissesLocked(req *FetchRequest, misses []paging.MissRange, 
 		repeated := min(alreadyCounted, miss.Count)
 		alreadyCounted -= repeated
 		total += miss.Count
-		if i == 0 && repeated == 0 && hasPositions {
-			n.model().stops.add(f.stopAtLocked(miss))
+		if i == 0 {
+			isNewPrompt = repeated == 0
 		}
 
 		t, newMisses := n.traffic(), int64(miss.Count-repeated)
@@ -309,6 +309,10 @@ func (f *fetch) countMissesLocked(req *FetchRequest, misses []paging.MissRange, 
 	if isLookup {
 		h.lookupMisses.add(h.catalog.index.hash(n.num, &hashes[misses[0].Block]), now, total)
 	}
+	if isNewPrompt && hasPositions {
+		stop := f.stopAtLocked(misses[0])
+		n.model().stops.add(stop)
+	}
 	f.classifyMissesLocked(absent, misses[0].Reason)
 }
 
@@ -317,14 +321,24 @@ func isAbsence(r paging.Reason) bool {
 	return r == paging.ReasonNotFound || r == paging.ReasonInFlight || r == paging.ReasonPartMissing
 }
 
-// stopAtLocked describes a prompt whose first miss is given.
+// stopAtLocked describes a prompt whose first miss is given. It releases the lock periodically.
 func (f *fetch) stopAtLocked(first paging.MissRange) promptStop {
-	hasKnownCause := !isAbsence(first.Reason) || f.absenceLocked(first.Block) == absenceEvicted
-	if hasKnownCause {
+	if !isAbsence(first.Reason) {
 		return promptStop{}
 	}
+
+	// Stored blocks that miss for lack of a window or a state still match, so the client has changed nothing there.
+	end := first.Block
+	for end < len(f.rows) && f.absenceLocked(end) == absenceBehindGap {
+		end++
+		f.h.mu.maybeYield(2 * lookupCost)
+	}
+	if end == len(f.rows) || f.absenceLocked(end) == absenceEvicted {
+		return promptStop{}
+	}
+
 	tokens := int64(f.ns.spec.Layout.BlockTokens)
-	return promptStop{position: int64(f.position(first.Block)) * tokens, missed: int64(len(f.rows)-first.Block) * tokens}
+	return promptStop{position: int64(f.position(end)) * tokens, missed: int64(len(f.rows)-end) * tokens}
 }
 
 // absence is what the node knows about a missed block that it had no pages to deliver for.
