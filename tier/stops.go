@@ -44,8 +44,8 @@ type CommonStop struct {
 	Tenant string
 	Model  string // as in ModelTraffic
 
-	// The lowest and the highest of those positions, in tokens. A position is the start of the first absent block.
-	FromToken, ToToken int64
+	// The median of the positions, in tokens. A position is the start of a prompt's first absent block.
+	Token int64
 	// The prompts that stop there, and all that were examined.
 	Stopped, Prompts int
 }
@@ -83,21 +83,16 @@ func findCommonStop(prompts []promptStop) (common CommonStop, exists bool) {
 
 	// If a majority stops close together, the median is one of them.
 	slices.SortFunc(stops, func(a, b promptStop) int { return cmp.Compare(a.position, b.position) })
-	median := stops[len(stops)/2].position
-	tolerance := max(median/stopToleranceDivisor, minStopTolerance)
+	common.Token = stops[len(stops)/2].position
+	tolerance := max(common.Token/stopToleranceDivisor, minStopTolerance)
 
 	for _, stop := range stops {
 		// The turns of a healthy conversation also stop close together once it is long. But each stops where the
 		// previous one ended, so they are as far apart as they are long.
-		distance := max(stop.position-median, median-stop.position)
-		if distance > min(tolerance, stop.missed/2) {
-			continue
+		distance := max(stop.position-common.Token, common.Token-stop.position)
+		if distance <= min(tolerance, stop.missed/2) {
+			common.Stopped++
 		}
-		if common.Stopped == 0 {
-			common.FromToken = stop.position
-		}
-		common.ToToken = stop.position
-		common.Stopped++
 	}
 	return common, 2*common.Stopped > common.Prompts
 }

@@ -15,11 +15,11 @@ func TestCommonStops(t *testing.T) {
 		// lengths returns how many blocks of a prompt are stored, and how many follow them.
 		lengths      func(i int) (stored, missed int)
 		engineLayout string
-		from, to     int64 // in blocks; 0 if there is no common stop
+		want         int64 // in blocks; 0 if there is no common stop
 	}{
-		{name: "a changing token", lengths: func(i int) (int, int) { return 100, 1 + i }, from: 100, to: 100},
-		{name: "after text of varying length", lengths: func(i int) (int, int) { return 100 + i%5, 30 }, from: 100, to: 104},
-		{name: "beside other clients", lengths: func(i int) (int, int) { return []int{3, 100, 100}[i%3], 9 }, from: 100, to: 100},
+		{name: "a changing token", lengths: func(i int) (int, int) { return 100, 1 + i }, want: 100},
+		{name: "after text of varying length", lengths: func(i int) (int, int) { return 100 + i%5, 30 }, want: 102},
+		{name: "beside other clients", lengths: func(i int) (int, int) { return []int{3, 100, 100}[i%3], 9 }, want: 100},
 		{name: "a long conversation", lengths: func(i int) (int, int) { return 160 + i, 1 }},
 		{name: "most prompts hit", lengths: func(i int) (int, int) { return 100, []int{0, 0, 9}[i%3] }},
 		{name: "unknown positions", lengths: func(int) (int, int) { return 100, 9 }, engineLayout: "sglang-0.6/page_first"},
@@ -39,12 +39,12 @@ func TestCommonStops(t *testing.T) {
 			}
 
 			got, tokens := cache.CommonStops(), int64(ns.Layout.BlockTokens)
-			if test.to == 0 && len(got) > 0 {
+			if test.want == 0 && len(got) > 0 {
 				t.Errorf("got %+v, want none", got)
 			}
-			isRight := len(got) == 1 && got[0].FromToken == test.from*tokens && got[0].ToToken == test.to*tokens
-			if test.to > 0 && (!isRight || got[0].Prompts != prompts) {
-				t.Errorf("got %+v, want blocks %d to %d of %d prompts", got, test.from, test.to, prompts)
+			isRight := len(got) == 1 && got[0].Token == test.want*tokens
+			if test.want > 0 && (!isRight || got[0].Prompts != prompts) {
+				t.Errorf("got %+v, want block %d of %d prompts", got, test.want, prompts)
 			}
 		})
 	}
@@ -64,7 +64,7 @@ func TestMissingWindowDoesNotMoveTheStop(t *testing.T) {
 	}
 
 	got, want := cache.CommonStops(), storedBlocks*int64(ns.Layout.BlockTokens)
-	if len(got) != 1 || got[0].FromToken != want || got[0].ToToken != want {
+	if len(got) != 1 || got[0].Token != want {
 		t.Errorf("got %+v, want one stop at token %d", got, want)
 	}
 }

@@ -79,7 +79,7 @@ def test_status_says_where_prompts_stop_matching(rig: Rig, nodes: Nodes, model: 
     assert not re.search("unavoidable|evicted|not delivered|warning", said), said
     assert ("stop matching" in said) == changes_prefix, said
     if changes_prefix:
-        assert f"of the last {6 * AGENTS} prompts stop matching a stored prefix at token {len(TOOLS)};" in said
+        assert f"of the last {6 * AGENTS} prompts stop matching a stored prefix near token {len(TOOLS)};" in said
 
 
 @pytest.mark.parametrize("model", ["gemma", "qwen"])

@@ -58,8 +58,6 @@ const (
 	Cause_CAUSE_PEER_ADDRESS Cause = 12
 	// A node's advertised gossip address does not lead to it.
 	Cause_CAUSE_GOSSIP_ADDRESS Cause = 13
-	// Most prompts stop matching the cache at about the same position. That is normal if they share no more.
-	Cause_CAUSE_COMMON_STOP Cause = 14
 )
 
 // Enum value maps for Cause.
@@ -79,7 +77,6 @@ var (
 		11: "CAUSE_NO_REUSE",
 		12: "CAUSE_PEER_ADDRESS",
 		13: "CAUSE_GOSSIP_ADDRESS",
-		14: "CAUSE_COMMON_STOP",
 	}
 	Cause_value = map[string]int32{
 		"CAUSE_UNSPECIFIED":     0,
@@ -96,7 +93,6 @@ var (
 		"CAUSE_NO_REUSE":        11,
 		"CAUSE_PEER_ADDRESS":    12,
 		"CAUSE_GOSSIP_ADDRESS":  13,
-		"CAUSE_COMMON_STOP":     14,
 	}
 )
 
@@ -430,8 +426,11 @@ type GetStatusResponse struct {
 	ObjectStore *ObjectStoreStatus `protobuf:"bytes,17,opt,name=object_store,json=objectStore,proto3" json:"object_store,omitempty"`
 	// The traffic of all models.
 	Usage *CacheUsage `protobuf:"bytes,31,opt,name=usage,proto3" json:"usage,omitempty"`
-	// Why models get little from the cache. Except for CAUSE_COMMON_STOP, their texts are also among the warnings.
-	Diagnoses     []*Diagnosis `protobuf:"bytes,32,rep,name=diagnoses,proto3" json:"diagnoses,omitempty"`
+	// Why models get little from the cache. Their texts are also among the warnings.
+	Diagnoses []*Diagnosis `protobuf:"bytes,32,rep,name=diagnoses,proto3" json:"diagnoses,omitempty"`
+	// For people: the models whose prompts mostly stop matching the cache at one position, and where. These are no
+	// warnings, because that is normal for prompts that share only their start.
+	CommonStops   []string `protobuf:"bytes,33,rep,name=common_stops,json=commonStops,proto3" json:"common_stops,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -623,6 +622,13 @@ func (x *GetStatusResponse) GetUsage() *CacheUsage {
 func (x *GetStatusResponse) GetDiagnoses() []*Diagnosis {
 	if x != nil {
 		return x.Diagnoses
+	}
+	return nil
+}
+
+func (x *GetStatusResponse) GetCommonStops() []string {
+	if x != nil {
+		return x.CommonStops
 	}
 	return nil
 }
@@ -7443,7 +7449,7 @@ var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvtier/v1/admin.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x12\n" +
-	"\x10GetStatusRequest\"\xec\a\n" +
+	"\x10GetStatusRequest\"\x8f\b\n" +
 	"\x11GetStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
@@ -7471,7 +7477,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\aclients\x18\x10 \x03(\v2\x19.kvtier.v1.AttachmentInfoR\aclients\x12?\n" +
 	"\fobject_store\x18\x11 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\x12+\n" +
 	"\x05usage\x18\x1f \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\x122\n" +
-	"\tdiagnoses\x18  \x03(\v2\x14.kvtier.v1.DiagnosisR\tdiagnoses\x1a;\n" +
+	"\tdiagnoses\x18  \x03(\v2\x14.kvtier.v1.DiagnosisR\tdiagnoses\x12!\n" +
+	"\fcommon_stops\x18! \x03(\tR\vcommonStops\x1a;\n" +
 	"\rCountersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"d\n" +
@@ -8023,7 +8030,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\roffline_disks\x18\x05 \x03(\tR\fofflineDisks\x12\x14\n" +
 	"\x05error\x18\x06 \x01(\tR\x05error\x12\x14\n" +
 	"\x05state\x18\a \x01(\tR\x05state\x12\x18\n" +
-	"\awarning\x18\b \x01(\tR\awarning*\xe2\x02\n" +
+	"\awarning\x18\b \x01(\tR\awarning*\xcb\x02\n" +
 	"\x05Cause\x12\x15\n" +
 	"\x11CAUSE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fCAUSE_UNUSED\x10\x01\x12\x19\n" +
@@ -8039,8 +8046,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x12\x12\n" +
 	"\x0eCAUSE_NO_REUSE\x10\v\x12\x16\n" +
 	"\x12CAUSE_PEER_ADDRESS\x10\f\x12\x18\n" +
-	"\x14CAUSE_GOSSIP_ADDRESS\x10\r\x12\x15\n" +
-	"\x11CAUSE_COMMON_STOP\x10\x0e*z\n" +
+	"\x14CAUSE_GOSSIP_ADDRESS\x10\r*z\n" +
 	"\x11ObjectStoreAccess\x12#\n" +
 	"\x1fOBJECT_STORE_ACCESS_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bOBJECT_STORE_ACCESS_WORKING\x10\x01\x12\x1f\n" +

@@ -90,7 +90,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *kvtierv1.GetStatusRequest) (
 		out.Diagnoses = append(out.Diagnoses, &kvtierv1.Diagnosis{Cause: f.Cause, Text: f.String()})
 	}
 	for _, stop := range s.Hierarchy.CommonStops() {
-		out.Diagnoses = append(out.Diagnoses, describeCommonStop(stop))
+		out.CommonStops = append(out.CommonStops, describeCommonStop(stop))
 	}
 	for _, f := range s.Config().Fields() {
 		out.Config = append(out.Config, &kvtierv1.ConfigValue{Name: f.Name, Value: f.Value, Origin: f.Origin})

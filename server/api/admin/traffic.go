@@ -62,15 +62,10 @@ func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 
 // describeCommonStop says where a model's prompts stop matching. It is no warning, because the node cannot tell a
 // client that changes its prefix from requests that share only a system prompt.
-func describeCommonStop(stop tier.CommonStop) *kvtierv1.Diagnosis {
-	where := fmt.Sprintf("at token %d", stop.FromToken)
-	if stop.ToToken > stop.FromToken {
-		where = fmt.Sprintf("at tokens %d to %d", stop.FromToken, stop.ToToken)
-	}
-	text := fmt.Sprintf("model %q of tenant %q: %d of the last %d prompts stop matching a stored prefix %s; "+
+func describeCommonStop(stop tier.CommonStop) string {
+	return fmt.Sprintf("model %q of tenant %q: %d of the last %d prompts stop matching a stored prefix near token %d; "+
 		"if they should share more, see docs/troubleshooting.md#prompts-stop-matching-at-one-position",
-		stop.Model, stop.Tenant, stop.Stopped, stop.Prompts, where)
-	return &kvtierv1.Diagnosis{Cause: kvtierv1.Cause_CAUSE_COMMON_STOP, Text: text}
+		stop.Model, stop.Tenant, stop.Stopped, stop.Prompts, stop.Token)
 }
 
 // encodeWaitTimes converts the time spent waiting in each stage to its protobuf form.

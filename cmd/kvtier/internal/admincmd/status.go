@@ -145,10 +145,8 @@ func trafficRows(s *kvtierv1.GetStatusResponse) (rows [][]string) {
 	if len(s.Usage.GetMissedTokens()) > 0 {
 		rows = append(rows, []string{"prefill", describePrefill(s.Usage)})
 	}
-	for _, d := range s.Diagnoses {
-		if d.Cause == kvtierv1.Cause_CAUSE_COMMON_STOP { // the others are among the warnings
-			rows = append(rows, []string{"prefill", d.Text})
-		}
+	for _, stop := range s.CommonStops {
+		rows = append(rows, []string{"prefill", stop})
 	}
 	return rows
 }

@@ -94,10 +94,8 @@ func likelyCause(before, after sample, asGiven bool) string {
 
 	isNew := func(namespace string) bool { return !slices.Contains(before.stored, namespace) }
 
-	// Engines whose layouts differ still hit their own pages, and new prompts all stop matching at their start.
-	explainsMisses := func(d *kvtierv1.Diagnosis) bool {
-		return d.GetCause() != kvtierv1.Cause_CAUSE_LAYOUT_MISMATCH && d.GetCause() != kvtierv1.Cause_CAUSE_COMMON_STOP
-	}
+	// Engines whose layouts differ still hit their own pages.
+	explainsMisses := func(d *kvtierv1.Diagnosis) bool { return d.GetCause() != kvtierv1.Cause_CAUSE_LAYOUT_MISMATCH }
 	hasEvicted := func(t *kvtierv1.TierStatus) bool { return t.GetEvictedBlocks() > 0 }
 	switch diagnosis := slices.IndexFunc(after.status.GetDiagnoses(), explainsMisses); {
 	case len(before.stored) > 0 && slices.ContainsFunc(after.stored, isNew):
