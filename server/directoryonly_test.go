@@ -22,7 +22,8 @@ func TestDirectoryOnlyNodeTakesNoEngineOrSession(t *testing.T) {
 	operator := voter.adminClient(t)
 	awaitHealthy(t, operator, 2)
 
-	if _, err := client.Open(t.Context(), client.Config{Socket: voter.Socket()}); !errors.Is(err, paging.ErrIncompatible) {
+	engineConfig := client.Config{Socket: voter.Socket()}
+	if _, err := client.Open(t.Context(), engineConfig); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("an engine on the voter gets %v, want ErrIncompatible", err)
 	}
 

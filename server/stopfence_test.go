@@ -53,7 +53,10 @@ func (n testNode) expectFenced(t *testing.T) {
 	}
 
 	url := fmt.Sprintf("http://%v/query", n.HTTPAddr())
-	resp := must(http.DefaultClient.Do(must(http.NewRequestWithContext(t.Context(), http.MethodPost, url, nil))))
+	resp, err := http.DefaultClient.Do(must(http.NewRequestWithContext(t.Context(), http.MethodPost, url, nil)))
+	if err != nil {
+		t.Fatal(err)
+	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusServiceUnavailable {
 		t.Errorf("a router gets status %d, want 503", resp.StatusCode)

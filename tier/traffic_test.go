@@ -272,7 +272,12 @@ func TestDroppedBlockIsNotCalledEvicted(t *testing.T) {
 
 		e.lookup(tier.FetchRequest{})
 		if got := e.Traffic()[0]; got.EvictedTokens != 0 || got.NewTokens != got.Requested() {
-			t.Errorf("of %d missed tokens, %d are evicted and %d unexplained", got.Requested(), got.EvictedTokens, got.NewTokens)
+			t.Errorf(
+				"of %d missed tokens, %d are evicted and %d unexplained",
+				got.Requested(),
+				got.EvictedTokens,
+				got.NewTokens,
+			)
 		}
 	})
 }

@@ -81,7 +81,12 @@ recording. The exit code is 1 if no size reaches --target-hit-rate.`,
 	flags.StringVar(&f.trace, "trace", "", replay.TraceUsage)
 	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0, replay.BlockTokensUsage)
 	flags.DurationVar(&f.timeUnit, "time-unit", time.Millisecond, "unit of the trace's timestamps, such as 1s")
-	flags.StringVar(&f.modelConfig, "model-config", "", "a dense model's config.json `file`, instead of --bytes-per-token")
+	flags.StringVar(
+		&f.modelConfig,
+		"model-config",
+		"",
+		"a dense model's config.json `file`, instead of --bytes-per-token",
+	)
 	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
 	flags.Var(&f.bytesPerToken, "bytes-per-token",
 		"KV cache size of one token of a dense model, over all layers and ranks; the default yields to a recording")

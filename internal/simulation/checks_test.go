@@ -285,7 +285,9 @@ func (w *world) observe() {
 // sessionRecord returns the session in the node's replica of the directory, or nil.
 func (p *process) sessionRecord(s *session) (record *dirstate.Session) {
 	if node := p.inside.Cluster.Node(); node != nil {
-		node.Directory().Read(func(state *dirstate.State) { record, _ = state.Session(s.prompt.ns.Tenant + "/" + s.name) })
+		node.Directory().Read(
+			func(state *dirstate.State) { record, _ = state.Session(s.prompt.ns.Tenant + "/" + s.name) },
+		)
 	}
 	return record
 }
@@ -507,13 +509,17 @@ func (w *world) findConnectedMajority() []*process {
 func (w *world) isConnectedMajority(group []*process) bool {
 	nodes := map[ids.NodeID]bool{}
 	for _, p := range group {
-		isCutOff := slices.ContainsFunc(group, func(other *process) bool { return !w.network.carriesRaft(p.index, other.index) })
+		isCutOff := slices.ContainsFunc(
+			group,
+			func(other *process) bool { return !w.network.carriesRaft(p.index, other.index) },
+		)
 		if isCutOff || !p.isServing() || p.logHangs > 0 {
 			return false
 		}
 		nodes[p.inside.NodeID] = true
 	}
-	return len(group) > 0 && !slices.ContainsFunc(group, func(p *process) bool { return !isMajority(nodes, p.voters()) })
+	return len(group) > 0 &&
+		!slices.ContainsFunc(group, func(p *process) bool { return !isMajority(nodes, p.voters()) })
 }
 
 // The healed cluster.
@@ -570,7 +576,9 @@ func (w *world) checkHealthy() error {
 	if len(problems) > 0 {
 		return errors.New(strings.Join(problems, "; "))
 	}
-	if members := len(w.members()); int(health.GetReadyNodes()) != members || (members >= 3 && health.GetFailureTolerance() == 0) {
+	members := len(w.members())
+	lacksTolerance := members >= 3 && health.GetFailureTolerance() == 0
+	if int(health.GetReadyNodes()) != members || lacksTolerance {
 		return fmt.Errorf("with %d members: %v", members, health)
 	}
 	return nil

@@ -586,6 +586,7 @@ func scaleAway(w *world) error {
 func (w *world) isListed(m *machine) bool {
 	return slices.ContainsFunc(w.serving(), func(p *process) bool {
 		nodes, err := p.admin.Nodes(w.ctx)
-		return err != nil || slices.ContainsFunc(nodes, func(n *kvtierv1.NodeStatus) bool { return n.GetName() == m.name })
+		return err != nil ||
+			slices.ContainsFunc(nodes, func(n *kvtierv1.NodeStatus) bool { return n.GetName() == m.name })
 	})
 }

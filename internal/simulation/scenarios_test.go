@@ -304,7 +304,13 @@ func drainCutOffNode(w *world) {
 	w.form(shape{machines: 3})
 	w.expect(w.maintain(w.fleet[2], func(m *machine) error {
 		repeatDrain := func() error {
-			_, err := w.fleet[0].process.admin.Drain(w.ctx, m.name, admin.PlanOptions{}, false /* dryRun */, ignoreProgress)
+			_, err := w.fleet[0].process.admin.Drain(
+				w.ctx,
+				m.name,
+				admin.PlanOptions{},
+				false, /* dryRun */
+				ignoreProgress,
+			)
 			return err
 		}
 		w.expect(w.drainAndStop(m, (*process).terminate))
@@ -469,7 +475,12 @@ func faultDuringDrain(w *world) {
 // faultDuringMigration: a migration ends, with one owner that hits all pages.
 func faultDuringMigration(w *world) {
 	w.interruptCopies(func(s *session, target *machine) {
-		request := client.MigrateRequest{Session: s.name, Tenant: mainTenant, To: target.name, MaxBytesPerSecond: slowCopy}
+		request := client.MigrateRequest{
+			Session:           s.name,
+			Tenant:            mainTenant,
+			To:                target.name,
+			MaxBytesPerSecond: slowCopy,
+		}
 		_, err := w.anyProcess().admin.MigrateSession(w.within(patience), request,
 			func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {})
 		w.count("operation migrate", err)

@@ -215,7 +215,11 @@ func (s *Service) announce(ctx context.Context, ns *paging.Namespace) error {
 }
 
 func directoryOnlyError(node string) error {
-	return fmt.Errorf("node %s has directory-only set, and owns no sessions; choose another: %w", node, paging.ErrInvalid)
+	return fmt.Errorf(
+		"node %s has directory-only set, and owns no sessions; choose another: %w",
+		node,
+		paging.ErrInvalid,
+	)
 }
 
 // sessionLimitError explains why the directory refused a new session on this node.

@@ -11,11 +11,14 @@ var (
 	hitTokens       = perModel("hit_tokens_total", "Tokens served, by source: hbm, ram, nvme, peer or store.", "tier")
 	missedTokens    = perModel("missed_tokens_total", "Tokens that missed, by reason.", "reason")
 	newTokens       = perModel("new_tokens_total", "Missed tokens without a known cause: new, or lost elsewhere.")
-	evictedTokens   = perModel("evicted_tokens_total", "Missed tokens that this node remembers evicting; a lower bound.")
-	readBytes       = perModel("read_bytes_total", "Page bytes that engines fetched.")
-	writtenBytes    = perModel("written_bytes_total", "Page bytes that engines committed.")
-	timedHitTokens  = perModel("timed_hit_tokens_total", "Tokens served while a prefill rate was known.")
-	prefillSaved    = perModel("prefill_saved_seconds_total",
+	evictedTokens   = perModel(
+		"evicted_tokens_total",
+		"Missed tokens that this node remembers evicting; a lower bound.",
+	)
+	readBytes      = perModel("read_bytes_total", "Page bytes that engines fetched.")
+	writtenBytes   = perModel("written_bytes_total", "Page bytes that engines committed.")
+	timedHitTokens = perModel("timed_hit_tokens_total", "Tokens served while a prefill rate was known.")
+	prefillSaved   = perModel("prefill_saved_seconds_total",
 		"Timed hit tokens divided by the rate that the engine has measured or was given, or else by prefill-rate.")
 	refusedWrites = perModel("refused_writes_total",
 		"Reservations that were cut short, by reason: over_quota or no_space.", "reason")

@@ -70,7 +70,7 @@ func Record(ctx context.Context, opts Options, send func(*kvtierv1.RecordTraceRe
 		tenants: map[uint64]uint32{},
 		nodes:   map[ids.NodeID]uint32{},
 	}
-	rand.Read(r.key) //nolint:errcheck // it never fails
+	rand.Read(r.key) // it never fails
 
 	// This node goes first, so that a second recording disturbs no other.
 	r.pending = self.poll(ctx, r.key, r.Selector)

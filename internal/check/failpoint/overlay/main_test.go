@@ -9,7 +9,10 @@ import (
 
 // A refactoring that removes an anchor should fail "make test", not only the slower e2e suite.
 func TestPatchesApply(t *testing.T) {
-	sources, err := applyPatches("../../../..", slices.Concat(patches, hollowPatches, nextPatches, simulationPatches, plantedBugs))
+	sources, err := applyPatches(
+		"../../../..",
+		slices.Concat(patches, hollowPatches, nextPatches, simulationPatches, plantedBugs),
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
