@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
 )
 
 var (
@@ -36,8 +37,11 @@ const (
 	// resultFile is where that process leaves its result, in its working directory.
 	resultFile = "result.json"
 
-	// jobTimeout ends a process that spins, and so keeps fake time from advancing.
-	jobTimeout = 5 * time.Minute
+	// maxJobCPUSeconds ends a process that spins, and so keeps fake time from advancing. It counts CPU time, so that
+	// a busy machine cannot fail a seed.
+	maxJobCPUSeconds = 300
+	// jobTimeout ends a process that is stuck in a system call, and so uses no CPU time.
+	jobTimeout = time.Hour
 
 	// minSeedsForCoverage is the size of a run in which every operation must succeed. One seed leaves many out.
 	minSeedsForCoverage = 30
@@ -116,6 +120,7 @@ func TestSeeds(t *testing.T) {
 	if encoded := os.Getenv(jobVariable); encoded != "" {
 		var j job
 		mustSucceed(json.Unmarshal([]byte(encoded), &j))
+		mustSucceed(unix.Setrlimit(unix.RLIMIT_CPU, &unix.Rlimit{Cur: maxJobCPUSeconds, Max: maxJobCPUSeconds}))
 		simulate(t, j) // exits
 	}
 
