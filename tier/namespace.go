@@ -29,11 +29,10 @@ type namespace struct {
 	slotBytes      []int64  // slot size by part: the page size rounded up to 4 KiB
 	blockSlotBytes int64    // sum of slotBytes
 
-	// The parts with a sliding window or a recurrent state, and how many blocks keep them where a request
-	// may resume. That is the longest window and one prefixStep, because an audit resumes that much earlier.
+	// The parts with a sliding window or a recurrent state, and the most blocks of which a hit needs them.
 	// Both are only set if the layout also has full-attention parts.
 	windowedParts paging.PartSet
-	keptBlocks    int
+	windowBlocks  int
 
 	// Each TP rank reads and writes the same blocks, so only the calls with this part are counted. It is the
 	// first one that is not among windowedParts, since most calls leave those out.
@@ -48,6 +47,8 @@ type namespace struct {
 
 	stats       *modelStats // shared by the namespaces of its model; nil until the first read or write
 	prefillRate float64     // tokens per second, as an engine last reported it; 0 if unknown
+
+	hasSlidingWindows bool // an engine has sent FetchRequest.HasSlidingWindows
 
 	misses missLog
 
@@ -89,7 +90,7 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 		n.blockSlotBytes += n.slotBytes[i]
 		n.simpleLayout = n.simpleLayout && p.LastBlocks == 0 && p.BlocksPerPage == 1
 		if n.windowedParts.Has(i) {
-			n.keptBlocks = max(n.keptBlocks, int(p.LastBlocks)+n.prefixStep)
+			n.windowBlocks = max(n.windowBlocks, int(p.LastBlocks))
 		}
 	}
 	n.countedPart = n.attentionParts().PartAt(0)
@@ -118,6 +119,18 @@ func (n *namespace) attentionParts() paging.PartSet { return n.allParts.Minus(n.
 // hasFirstWindow reports whether parts includes the first tracked one, whose TP rank stands for all.
 func (n *namespace) hasFirstWindow(parts paging.PartSet) bool {
 	return parts.Has(n.windowedParts.PartAt(0))
+}
+
+// keptBlocks returns how many blocks keep their windowedParts where a request may resume. The indexLock must be held.
+//
+// Windows reach one prefixStep further back than a hit needs, because an audit resumes that much earlier. Recurrent
+// models are not audited, and that step would double the space of their states. In a layout, a state looks like a
+// window of one page, so such a part counts as a state until an engine says otherwise.
+func (n *namespace) keptBlocks() int {
+	if n.windowBlocks > n.prefixStep || n.hasSlidingWindows {
+		return n.windowBlocks + n.prefixStep
+	}
+	return n.prefixStep
 }
 
 // roundToPrefix rounds a number of blocks down to a length that a usable prefix can have.

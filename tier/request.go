@@ -56,6 +56,9 @@ type FetchRequest struct {
 	// PrefillRate is how fast the caller can compute the blocks instead, in tokens per second. Blocks
 	// that would load more slowly miss with paging.ReasonTooSlow. 0 disables this.
 	PrefillRate float64
+	// HasSlidingWindows says that the layout's trailing parts are sliding windows, not recurrent states. The
+	// node remembers it from a lookup, and then keeps the pages that an audit needs even if the windows are short.
+	HasSlidingWindows bool
 	// NUMANodes gives the preferred NUMA node of each part of the layout, or AnyNUMANode. It is
 	// optional and must not be modified afterwards.
 	NUMANodes []int

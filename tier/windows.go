@@ -46,7 +46,7 @@ func (w *windowTracker) pass(n *namespace, blocks iter.Seq[*block], end int, res
 		case successors < 0:
 			// The caller has named a block beyond the prefix, or at another position than its writer did.
 
-		case successors >= n.keptBlocks:
+		case successors >= n.keptBlocks():
 			b.flags &^= resumable
 			w.setInterior(b, !isProtected)
 
@@ -71,7 +71,7 @@ func (w *windowTracker) pass(n *namespace, blocks iter.Seq[*block], end int, res
 // blocks yields some of them, last to first.
 func (w *windowTracker) slide(n *namespace, blocks iter.Seq[*block], end int) {
 	for b, isProtected := range w.withProtection(n, blocks) {
-		inLastWindow := int(b.position) >= end-n.keptBlocks
+		inLastWindow := int(b.position) >= end-n.keptBlocks()
 		switch {
 		case inLastWindow || isProtected:
 			w.setInterior(b, false)
@@ -92,10 +92,10 @@ func (w *windowTracker) withProtection(n *namespace, blocks iter.Seq[*block]) it
 		for b := range blocks {
 			position := int(b.position)
 			if b.has(forked) {
-				forkFrom = n.roundToPrefix(position+1) - n.keptBlocks
+				forkFrom = n.roundToPrefix(position+1) - n.keptBlocks()
 			}
 			if w.endsPriority(b) {
-				priorityFrom = n.roundToPrefix(position+1) - n.keptBlocks
+				priorityFrom = n.roundToPrefix(position+1) - n.keptBlocks()
 			}
 
 			if position >= forkFrom {
@@ -117,7 +117,7 @@ func (w *windowTracker) recordLink(n *namespace, b *block) {
 		return
 	}
 
-	start := n.roundToPrefix(int(ancestor.position)+1) - n.keptBlocks
+	start := n.roundToPrefix(int(ancestor.position)+1) - n.keptBlocks()
 	for ancestor != nil && int(ancestor.position) >= start {
 		ancestor.flags |= beforeBranch
 		w.setInterior(ancestor, false)
@@ -152,7 +152,7 @@ const longPromptTokens = 8192
 // keepForPrompt keeps the window pages of b, a block of prompt p, if the next request may resume there.
 func (w *windowTracker) keepForPrompt(n *namespace, b *block, p *prompts.Prompt[blockRef]) {
 	position := int(b.position)
-	if branch := int(p.Branch); position < branch && position >= branch-n.keptBlocks {
+	if branch := int(p.Branch); position < branch && position >= branch-n.keptBlocks() {
 		b.flags |= beforeBranch
 		w.keep(b)
 	}
@@ -160,12 +160,12 @@ func (w *windowTracker) keepForPrompt(n *namespace, b *block, p *prompts.Prompt[
 	// A lookup leaves out the page with the prompt's last token, which may be complete too.
 	loadable := n.roundToPrefix(int(p.Length))
 	end := loadable + n.prefixStep
-	start := loadable - n.keptBlocks
+	start := loadable - n.keptBlocks()
 
 	// If a long prompt's two windows have a gap between them, no write slides over it. Otherwise they
 	// look like a single run, which is at most twice as long.
 	if end*int(n.spec.Layout.BlockTokens) >= longPromptTokens {
-		start -= n.keptBlocks
+		start -= n.keptBlocks()
 	}
 	if position >= start && position < end {
 		w.keep(b)
@@ -256,7 +256,7 @@ func (w *windowTracker) recordWrite(
 
 	lastWindow := slices.DeleteFunc(blocks, func(ref blockRef) bool {
 		b := index.resolve(ref)
-		return b == nil || int(b.position) < end-n.keptBlocks
+		return b == nil || int(b.position) < end-n.keptBlocks()
 	})
 	w.addEnd(endKey, lastWindow)
 

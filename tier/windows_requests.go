@@ -143,7 +143,7 @@ func (res *Reservation) parentLocked(req *ReserveRequest) blockRef {
 // passPrefixLocked notes that an engine has consecutive blocks, from position first on, in its own cache.
 func (h *Hierarchy) passPrefixLocked(n *namespace, hashes []paging.BlockHash, first int) {
 	end := n.roundToPrefix(first + len(hashes))
-	passesAny := end-first > n.keptBlocks
+	passesAny := end-first > n.keptBlocks()
 	if passesAny {
 		h.windows.pass(n, h.findBackwardLocked(n, hashes), end, false /* resumes */)
 		h.reportPassLocked(n, hashes, end, false /* resumes */)
@@ -202,7 +202,7 @@ func (cl Cluster) RecordPass(o *Offer) error {
 func (h *Hierarchy) RecordFlush(ns paging.NamespaceID, length int, hashesFrom func(first int) []paging.BlockHash) {
 	first := length
 	h.withTrackedWindows(ns, func(n *namespace) {
-		first = max(0, length-2*n.keptBlocks-maxFlushTokens/int(n.spec.Layout.BlockTokens))
+		first = max(0, length-2*n.keptBlocks()-maxFlushTokens/int(n.spec.Layout.BlockTokens))
 	})
 	if first == length {
 		return
@@ -235,7 +235,7 @@ func (h *Hierarchy) RecordFlush(ns paging.NamespaceID, length int, hashesFrom fu
 // keepLastWindow takes back the spare pages at the end of a prefix that has been given a priority.
 func (h *Hierarchy) keepLastWindow(ns paging.NamespaceID, hashes []paging.BlockHash) {
 	h.withTrackedWindows(ns, func(n *namespace) {
-		first := max(0, len(hashes)-n.keptBlocks-n.prefixStep)
+		first := max(0, len(hashes)-n.keptBlocks()-n.prefixStep)
 		for b, isProtected := range h.windows.withProtection(n, h.findBackwardLocked(n, hashes[first:])) {
 			if isProtected {
 				h.windows.setInterior(b, false)

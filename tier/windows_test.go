@@ -134,15 +134,6 @@ var windowRules = []struct {
 		w.noError(w.RecordLookup(tier.FetchRequest{Namespace: w.nsID, Hashes: promptHashes(1, 48)}, seen))
 		w.saveEveryWindow(48, 80)
 	}, []int{16, 48, 80}},
-	{"an audit can resume a page earlier", func(w *windowNode) {
-		w.saveEveryWindow(0, 32)
-		w.request(32)
-		w.addTraffic(20)
-		if !w.canResume(32 - w.ns.Layout.PrefixStep()) {
-			w.t.Error("the window before the last page is gone")
-		}
-		w.request(32)
-	}, []int{32}},
 	{"another chain's window begins at its end", func(w *windowNode) {
 		w.save(0, 32)
 		w.saveChain(promptHashes(2, 32), 0)
@@ -239,6 +230,40 @@ func TestWindowRulesOnAFullNode(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+// An audit resumes a page before the end of a hit. Recurrent models have no audits.
+func TestOnlyWindowsKeepAPageForAudits(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		model             tiertest.WindowModel
+		hasSlidingWindows bool
+		wantKept          bool
+	}{
+		"long window":        {model: tiertest.WindowModels[0], wantKept: true},
+		"two page sizes":     {model: tiertest.WindowModels[2], wantKept: true},
+		"state":              {model: tiertest.WindowModels[1]},
+		"window of one page": {model: tiertest.WindowModels[1], hasSlidingWindows: true, wantKept: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				w := &windowNode{testCache: openCache(t, test.model.Namespace(), 3*mib, tier.Config{}), model: test.model}
+				w.addTraffic(120) // fills the node
+				_, err := w.Lookup(tier.FetchRequest{
+					Namespace: w.nsID, Hashes: promptHashes(2, 4), HasSlidingWindows: test.hasSlidingWindows,
+				})
+				w.noError(err)
+
+				w.saveEveryWindow(0, 32)
+				w.request(32)
+				w.addTraffic(20)
+				w.expectResumePoints([]int{32})
+				if isKept := w.canResume(32 - w.ns.Layout.PrefixStep()); isKept != test.wantKept {
+					t.Errorf("the page before the last is kept: %v, want %v", isKept, test.wantKept)
+				}
+			})
+		})
 	}
 }
 

@@ -91,6 +91,7 @@ func (c *connectorModel) lookUp(hashes []paging.BlockHash, parts paging.PartSet)
 	// Only the lookup of all parts is counted as a request.
 	req := tier.FetchRequest{Namespace: c.node.tc.NamespaceID, Hashes: hashes, Parts: parts}
 	req.SkipHitStats = parts != hybridParts
+	req.HasSlidingWindows = true
 	found, err := c.node.Tiers.Lookup(req)
 	if err != nil {
 		c.node.tc.T.Fatal(err)

@@ -157,6 +157,13 @@ def test_partial_blocks_save_prefill_and_cost_no_disk_writes(replay: Replay, nod
     assert 0 < written[True] <= written[False]
 
 
+def test_conversations_fit_with_one_set_of_states_each(replay: Replay, nodes: Nodes) -> None:
+    """A node that also keeps the states of each conversation's previous page prefills 4 to 6 times the minimum."""
+    prefill = replay.kvtier(nodes(ram="96MiB"), 12)
+    print(f"prefill {prefill:.2f}")
+    assert prefill <= 3.3
+
+
 @pytest.mark.parametrize(
     ("mebibytes", "conversations"), [(64, 6), (1024, 64), (1024, 128)], ids=["64MiB", "1GiB", "1GiB-overloaded"]
 )

@@ -203,7 +203,9 @@ def test_next_question_on_a_long_document_hits(rig: Rig, node: Node, document: i
 @pytest.mark.parametrize("model", WINDOWED)
 def test_hits_at_both_ends_are_audited(rig: Rig, node: Node, model: str) -> None:
     engine = start_on_full_node(rig, node, model, settings={"audit": "enforce"})
-    requests = [serve(engine, text(390, 1)), serve(engine, text(130, 2), new=260)]
+    requests = [serve(engine, text(390, 1))]
+    deliver_reports(engine)  # the first lookup tells the node that a window of one page is no recurrent state
+    requests.append(serve(engine, text(130, 2), new=260))
     evict_spare_pages(node, engine)
     for request in requests:
         serve(engine, request.all_token_ids)

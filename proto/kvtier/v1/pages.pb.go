@@ -2041,7 +2041,8 @@ type Prompt struct {
 	PrecedingHashes []byte `protobuf:"bytes,1,opt,name=preceding_hashes,json=precedingHashes,proto3" json:"preceding_hashes,omitempty"`
 	// How many of those blocks the engine has in its own cache. It has found the others in earlier lookups.
 	EngineBlocks uint32 `protobuf:"varint,2,opt,name=engine_blocks,json=engineBlocks,proto3" json:"engine_blocks,omitempty"`
-	// What the engine saves only where a later request can resume.
+	// What the engine saves only where a later request can resume. Without RESUME_DATA_WINDOWS, a full node takes a
+	// window of one page for a recurrent state, and does not keep the page before it for audits.
 	ResumeData    ResumeData `protobuf:"varint,3,opt,name=resume_data,json=resumeData,proto3,enum=kvtier.v1.ResumeData" json:"resume_data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -177,6 +177,7 @@ func (p *pagesService) decodeLookup(
 	return tier.FetchRequest{
 		Namespace: c.namespace, Hashes: c.hashes, FirstBlock: int(m.GetFirstBlock()), Parts: c.parts, Mode: mode,
 		SkipHitStats: m.GetUncounted(), PrefillRate: rate,
+		HasSlidingWindows: m.GetPrompt().GetResumeData() == kvtierv1.ResumeData_RESUME_DATA_WINDOWS,
 	}, err
 }
 

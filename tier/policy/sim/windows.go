@@ -23,8 +23,14 @@ const (
 // neededWindows returns how many blocks at the end of a prefix must have their window for a hit.
 func (s *Sizes) neededWindows() int { return max(s.WindowSpans, 1) }
 
-// keptWindows returns how many keep it where a request can resume. An audit resumes one block earlier.
-func (s *Sizes) keptWindows() int { return s.neededWindows() + 1 }
+// keptWindows returns how many keep it where a request can resume. An audit resumes one block earlier, but
+// recurrent models have no audits.
+func (s *Sizes) keptWindows() int {
+	if s.Window == 0 {
+		return 1
+	}
+	return s.neededWindows() + 1
+}
 
 // windowSave says whether a request saves a block's window.
 type windowSave uint8

@@ -278,7 +278,7 @@ class Prefix:
 
 @dataclass(frozen=True)
 class Prompt:
-    """What a recorded trace needs to know about the request behind a counted lookup."""
+    """Describes the request behind a counted lookup, for recorded traces and for the eviction of window pages."""
 
     engine_blocks: int  # leading blocks in the engine's own cache; earlier lookups have found those up to first_block
     resume_data: pages_pb2.ResumeData = pages_pb2.RESUME_DATA_UNSPECIFIED
