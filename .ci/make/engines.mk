@@ -84,7 +84,8 @@ test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest
 test-vllm-releases: build $(PINNED)/ready ## Check each supported vLLM release's page formats and scheduler
 	$(call wheel-pytest,$(PINNED)) client/python/tests/engine_vllm_releases.py
 
-# One seed, or a range. Each takes about two seconds.
+# One seed, or a range. Each takes about two seconds. "make simulate" shares this default, and needs 30 seeds to check
+# that every operation has succeeded.
 SEEDS ?= 0-29
 
 test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads, windows, status and batching, and random traffic from SEEDS

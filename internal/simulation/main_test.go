@@ -28,7 +28,7 @@ import (
 var (
 	seedsFlag    = flag.String("seeds", "0-29", "one seed, whose log is printed, or a range such as 100-199")
 	scenarioFlag = flag.String("scenario", randomScenario, "one of the scenarios in scenarios_test.go")
-	bugFlag      = flag.String("bug", "", "failpoints to enable, separated by commas")
+	bugFlag      = flag.String("bug", "", "one of the planted bugs in scenarios_test.go")
 )
 
 const (
@@ -127,6 +127,10 @@ func TestSeeds(t *testing.T) {
 	first, last := parseSeeds(t)
 	if scenarios[*scenarioFlag] == nil {
 		t.Fatalf("SCENARIO=%s: want one of %v", *scenarioFlag, slices.Sorted(maps.Keys(scenarios)))
+	}
+	isPlanted := slices.ContainsFunc(plantedBugs, func(p plantedBug) bool { return p.bug == *bugFlag })
+	if *bugFlag != "" && !isPlanted {
+		t.Fatalf("BUG=%s: want one of plantedBugs in scenarios_test.go", *bugFlag)
 	}
 
 	var mu sync.Mutex

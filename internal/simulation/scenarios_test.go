@@ -25,6 +25,7 @@ var scenarios = map[string]func(*world){
 	"rolling-wipe":           rollingWipe,
 	"wipe-drained":           wipeDrainedRepeatedly,
 	"repeated-drain":         repeatDrainWithoutQuorum,
+	"drain-after-restart":    drainAfterRestart,
 	"drain-beside-shutdown":  drainBesideShutdown,
 	"last-node-gets-a-peer":  addPeerDuringLastDrain,
 	"drain-of-a-target":      drainTargetOfDrain,
@@ -55,24 +56,29 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// The bugs are failpoints of internal/check/failpoint/overlay.
+// plantedBug is a failpoint of internal/check/failpoint/overlay, with the scenario and the check that catch it.
+type plantedBug struct{ bug, scenario, check string }
+
+var plantedBugs = []plantedBug{
+	{"drain-skips-grants", randomScenario, "grant-lost"},
+	{"purge-keeps-pages", randomScenario, "purge"},
+	{"ignore-max-age", randomScenario, "max-age"},
+	{"skip-disk-checksum", randomScenario, "wrong-page"},
+	{"drop-claim-releases", randomScenario, "claims"},
+	{"mirror-copies-nothing", randomScenario, "mirror"},
+	{"backup-drops-hashes", "rolling-wipe", "session-lost"},
+	{"grant-while-stopping", "drain-beside-shutdown", "grant-lost"},
+	{"drain-ignores-quorum", "repeated-drain", "unsafe-stop"},
+	{"restart-keeps-backoff", "drain-after-restart", "scenario"},
+	{"serve-after-removal", "scale-away", "purge"},
+	{"stalled-leader-stays", "leader-cut-off", "no-commit"},
+	{"skip-drain-copy", "fault-during-drain", "pages-lost"},
+	{"forget-migrations", "fault-during-migration", "migration-ends"},
+}
+
 func TestPlantedBugsAreCaught(t *testing.T) {
 	const maxSeeds = 100
-	for _, planted := range []struct{ bug, scenario, check string }{
-		{"drain-skips-grants", randomScenario, "grant-lost"},
-		{"purge-keeps-pages", randomScenario, "purge"},
-		{"ignore-max-age", randomScenario, "max-age"},
-		{"skip-disk-checksum", randomScenario, "wrong-page"},
-		{"drop-claim-releases", randomScenario, "claims"},
-		{"mirror-copies-nothing", randomScenario, "mirror"},
-		{"backup-drops-hashes", "rolling-wipe", "session-lost"},
-		{"grant-while-stopping", "drain-beside-shutdown", "grant-lost"},
-		{"drain-ignores-quorum", "repeated-drain", "unsafe-stop"},
-		{"serve-after-removal", "scale-away", "purge"},
-		{"stalled-leader-stays", "leader-cut-off", "no-commit"},
-		{"skip-drain-copy", "fault-during-drain", "pages-lost"},
-		{"forget-migrations", "fault-during-migration", "migration-ends"},
-	} {
+	for _, planted := range plantedBugs {
 		t.Run(planted.bug, func(t *testing.T) {
 			t.Parallel()
 			for seed := range uint64(maxSeeds) {
@@ -180,6 +186,25 @@ func repeatDrainWithoutQuorum(w *world) {
 		}
 		return nil
 	}))
+}
+
+// drainAfterRestart starts each drain as soon as the cluster is healthy after a restart. By then, the other node has
+// failed to reach the restarted one for so long that it probes it only every few seconds.
+func drainAfterRestart(w *world) {
+	w.form(shape{machines: 2})
+	w.promise()
+	for round := range 6 {
+		w.expect(w.maintain(w.fleet[round%2], func(m *machine) error {
+			w.expect(w.drainAndStop(m, (*process).terminate))
+			time.Sleep(7 * time.Second)
+			m.start()
+			w.await("health", w.checkHealthy)
+			if oneIn(2) {
+				return w.drain(m)
+			}
+			return nil
+		}))
+	}
 }
 
 // drainBesideShutdown stops a peer at about the moment at which a drain looks for targets.

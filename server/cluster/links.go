@@ -292,9 +292,10 @@ func (n *Node) BrokenLinks() []string {
 	return n.links.brokenLinks(n.Directory().NodeName(n.cfg.ID), n.PeerAddress())
 }
 
-// probeTargets lists the other nodes for the linkMonitor.
+// probeTargets lists the other nodes for the linkMonitor, and tells the transport which of them have restarted.
 func (n *Node) probeTargets() (targets []probeTarget) {
 	for _, info := range n.members.View().Nodes {
+		n.pages.ObserveIncarnation(info.ID, info.Incarnation)
 		if info.ID == n.cfg.ID || info.Left {
 			continue
 		}

@@ -48,6 +48,18 @@ func (n *Node) Reachable(id ids.NodeID) bool {
 	return known && info.Seen && !info.Left
 }
 
+// monitorPeer implements peer.Monitor.
+//
+// A restarted node is ready once the directory has its incarnation, which gossip may report only later. An operator's
+// next command, such as a drain, must reach it from then on.
+func (n *Node) monitorPeer(ctx context.Context, id ids.NodeID) (context.Context, error) {
+	if n.Directory() != nil && !n.pages.Reachable(id) {
+		rec, _ := n.nodeRecord(id)
+		n.pages.ObserveIncarnation(id, rec.Incarnation)
+	}
+	return n.pages.Monitor(ctx, id)
+}
+
 // ServesPages reports whether a node is reachable, and fast enough for its pages to count as hits.
 func (n *Node) ServesPages(id ids.NodeID) bool { return n.Reachable(id) && !n.pages.Degraded(id) }
 

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/topology"
@@ -31,6 +32,8 @@ type peerLinks struct {
 		sync.Mutex
 		advertised []*link
 		changed    chan struct{} // closed and replaced when a dial ends or a link fails
+
+		incarnation ids.Incarnation // the peer's highest that was observed; 0 before the first
 	}
 }
 
@@ -171,6 +174,20 @@ func (ls *peerLinks) recordSuccess(l *link) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
 	l.health = l.health.AfterSuccess()
+}
+
+// observeIncarnation forgets the failures of all links if the peer has restarted.
+func (ls *peerLinks) observeIncarnation(incarnation ids.Incarnation) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+
+	hasRestarted := ls.mu.incarnation != 0 && incarnation > ls.mu.incarnation
+	ls.mu.incarnation = max(ls.mu.incarnation, incarnation)
+	if hasRestarted {
+		for _, l := range ls.allLocked() {
+			l.health = topology.Health{}
+		}
+	}
 }
 
 // onBulkClosed records the end of a bulk connection, and fails its link if failed is set. Losing an

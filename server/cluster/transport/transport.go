@@ -168,12 +168,23 @@ func (t *Transport) remote(id ids.NodeID) *remote {
 }
 
 // Reachable reports whether a node is eligible as a source. It is false from a failure until a
-// probe succeeds, and true for a node that was never contacted.
+// probe succeeds or the node restarts, and true for a node that was never contacted.
 func (t *Transport) Reachable(id ids.NodeID) bool {
 	t.mu.Lock()
 	p := t.mu.peers[id]
 	t.mu.Unlock()
 	return p == nil || !p.carrier.isUnhealthy()
+}
+
+// ObserveIncarnation records an incarnation of a node. A higher one than before makes the node eligible at once.
+// Its failures were those of an earlier process, and the next probe may be seconds away.
+func (t *Transport) ObserveIncarnation(id ids.NodeID, incarnation ids.Incarnation) {
+	t.mu.Lock()
+	p := t.mu.peers[id]
+	t.mu.Unlock()
+	if p != nil {
+		p.links.observeIncarnation(incarnation)
+	}
 }
 
 // Peers returns the state of recently used peers, in no particular order.

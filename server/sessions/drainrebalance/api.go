@@ -106,8 +106,8 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 
 // ProposeDrain plans a drain without starting it. The plan is empty if the node went down during a
 // running drain. It returns paging.ErrInvalid for bad options, and paging.ErrUnavailable if the
-// node is down, or there is neither a target nor an object store. It returns ErrStopped if there is
-// nothing left to drain.
+// node is down, there is no quorum, or there is neither a target nor an object store. It returns
+// ErrStopped if there is nothing left to drain.
 func (r *Runner) ProposeDrain(
 	ctx context.Context,
 	node ids.NodeID,
@@ -117,6 +117,10 @@ func (r *Runner) ProposeDrain(
 		return nil, err
 	}
 
+	// The operator may just have restarted or undrained a node, and the local replica may not show that yet.
+	if err := r.catchUp(ctx); err != nil {
+		return nil, err
+	}
 	if err := r.checkRepeatable(ctx, node); err != nil {
 		return nil, err
 	}
@@ -308,7 +312,7 @@ func (r *Runner) Undrain(ctx context.Context, node ids.NodeID, requester string)
 }
 
 // ProposeRebalance plans a rebalance without starting it. It returns paging.ErrInvalid for bad
-// options.
+// options, and paging.ErrUnavailable without a quorum.
 func (r *Runner) ProposeRebalance(
 	ctx context.Context,
 	req *kvtierv1.PlanRebalanceRequest,
@@ -323,6 +327,11 @@ func (r *Runner) ProposeRebalance(
 		if !(factor >= 0 && factor <= 1e6) { // also rejects NaN
 			return nil, fmt.Errorf("invalid weight or slack %v: must be 0 to 1,000,000: %w", factor, paging.ErrInvalid)
 		}
+	}
+
+	// The operator may just have restarted or undrained a node, and the local replica may not show that yet.
+	if err := r.catchUp(ctx); err != nil {
+		return nil, err
 	}
 
 	// Nodes that do not report their usage are planned as down, and are listed in the proposal.

@@ -20,16 +20,8 @@ import (
 var ErrStopped = errors.New("the node is drained and has stopped")
 
 // checkRepeatable returns an error if node is drained and does not respond. That is ErrStopped only if it is known to
-// have stopped, because a node that is merely cut off may hold anything.
+// have stopped, because a node that is merely cut off may hold anything. The replica must have caught up.
 func (r *Runner) checkRepeatable(ctx context.Context, node ids.NodeID) error {
-	if rec := r.nodeRecord(node); !rec.Drained() {
-		return nil
-	}
-
-	// The node may have been undrained or restarted since the replica was last up to date.
-	if err := r.catchUp(ctx); err != nil {
-		return err
-	}
 	rec := r.nodeRecord(node)
 	if !rec.Drained() {
 		return nil

@@ -206,6 +206,11 @@ var plantedBugs = []patch{
 		replacement: `$0 if failpoint.On("mirror-copies-nothing") { return nil }`,
 	},
 	{
+		file:        "server/cluster/transport/link.go",
+		anchor:      "observeIncarnation(incarnation ids.Incarnation) {",
+		replacement: `$0 if failpoint.On("restart-keeps-backoff") { return }`,
+	},
+	{
 		file:        "server/stopfence.go",
 		anchor:      "f.isRaised.Store(dir.Has(datadir.StopMarker))",
 		replacement: `if !failpoint.On("serve-after-removal") { $0 }`,
