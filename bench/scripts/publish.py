@@ -28,6 +28,7 @@ RESULTS = DOCS / "benchmarks"
 PAGE = DOCS / "benchmarks.md"
 
 KVTIER_COLOR, OTHER_COLOR = "#2563eb", "#9ca3af"
+VERDICT_COLORS = {"win": KVTIER_COLOR, "tie": OTHER_COLOR, "loss": "#dc2626"}
 PLOTTED_PAGE_BYTES = 256 << 10
 GB = 1e9
 MIB = 1 << 20
@@ -36,6 +37,20 @@ TIE = 0.03  # prefill that differs by less is within the spread of repeated runs
 Result = dict[str, Any]
 
 THREE_SERVER_CASES = [(name, system) for name, systems in cases.THREE_SERVER_SYSTEMS.items() for system in systems]
+
+# The scoreboard's rows: a setup, kvtier's system in it, and the scenario for each model.
+VLLM_SETUPS = (
+    ("3 servers, round-robin", "kvtier-ram", ("round-robin", "windowed", "recurrent")),
+    ("3 servers, sticky", "kvtier-ram", ("sticky", "windowed-sticky", "recurrent-sticky")),
+    ("1 server", "kvtier-ram", ("4x",)),
+)
+SGLANG_SETUPS = (
+    ("1 engine, default", "kvtier", ("dense", "windowed", "recurrent")),
+    ("1 engine, `exclusive`", "kvtier-exclusive", ("dense", "windowed", "recurrent")),
+    ("1 engine and a disk", "kvtier", ("disk",)),
+    ("2 engines, default", "kvtier", ("two-engines",)),
+)
+SCORED_MODELS = ("dense", "windowed", "recurrent")
 
 VLLM_MODES = {
     "none": "No connector",
@@ -138,6 +153,60 @@ class Results:
         return {run["window"]: run[key] for run in runs}
 
 
+# The scoreboard.
+
+
+class Score(NamedTuple):
+    """kvtier's prefill over that of the best peer in one scenario."""
+
+    engine: str
+    setup: str
+    model: str
+    peer: str
+    ratios: list[float]  # by window of the trace
+    build: str  # of kvtier
+
+
+def score_scenario(result: Result, scenario: str, system: str, key: str) -> tuple[str, list[float]] | None:
+    """Return the peer against which a system does worst and its ratios, or None if no two have run alike."""
+    prefill = {
+        name.partition("/")[2]: {run["window"]: run[key] for run in case["runs"]}
+        for name, case in result["cases"].items()
+        if name.startswith(f"{scenario}/")
+    }
+    ours = prefill.get(system, {})
+    by_peer = {
+        peer: divide_by_window(ours, theirs)
+        for peer, theirs in prefill.items()
+        if not peer.startswith("kvtier") and ours.keys() & theirs.keys()
+    }
+    return max(by_peer.items(), key=lambda item: statistics.median(item[1]), default=None)
+
+
+def scoreboard(r: Results) -> list[Score]:
+    """Return the rows that have been measured."""
+    scores = []
+    for engine, setups, result, key, titles in (
+        ("vLLM", VLLM_SETUPS, r.cluster, "prefill_tokens", cases.SYSTEMS),
+        ("SGLang", SGLANG_SETUPS, r.sglang, "prefill_pages", sglang_cases.SYSTEMS),
+    ):
+        for setup, system, scenarios in setups:
+            for model, scenario in zip(SCORED_MODELS, scenarios, strict=False):
+                if scored := score_scenario(result, scenario, system, key):
+                    peer, ratios = scored
+                    build = result["cases"][f"{scenario}/{system}"]["runs"][0]["conditions"]["kvtier"]
+                    scores.append(Score(engine, setup, model, titles[peer], ratios, build))
+    return scores
+
+
+def verdict_of(ratios: Sequence[float]) -> str:
+    """Judge kvtier by its prefill over a baseline's, in each window."""
+    ratio = statistics.median(ratios)
+    if abs(ratio - 1) < TIE:
+        return "tie"
+    return "win" if ratio < 1 else "loss"
+
+
 # Tables.
 
 
@@ -181,11 +250,15 @@ def case_title(scenario: str, system: str) -> str:
 
 
 def format_verdict(ratios: Sequence[float]) -> str:
-    """Judge kvtier by its prefill over a baseline's, in each window."""
-    if not ratios:
-        return ""
-    ratio = statistics.median(ratios)
-    return "tie" if abs(ratio - 1) < TIE else "win" if ratio < 1 else "**loss**"
+    return verdict_of(ratios).replace("loss", "**loss**") if ratios else ""
+
+
+def scoreboard_table(r: Results) -> str:
+    rows = [
+        (f"{s.engine}, {s.setup}", s.model, s.peer, format_runs(s.ratios), format_verdict(s.ratios), f"`{s.build}`")
+        for s in scoreboard(r)
+    ]
+    return format_table(("Setup", "Model", "Best peer", "Prefill over the peer's", "Verdict", "Build"), rows)
 
 
 def replay_conditions_text(result: Result, scenarios: Container[str]) -> str:
@@ -415,6 +488,7 @@ def summary_table(r: Results) -> str:
 
 
 CLUSTER_TABLES: dict[str, Callable[[Results], str]] = {
+    "scoreboard": scoreboard_table,
     "cluster_conditions": lambda r: replay_conditions_text(r.cluster, cases.DENSE | cases.ONE_SERVER),
     "three_servers": lambda r: prefill_table(r, cases.DENSE, "three-servers"),
     "one_server": lambda r: prefill_table(r, cases.ONE_SERVER, "one-server"),
@@ -532,7 +606,33 @@ def plot_one_server(r: Results) -> Figure:
     return figure
 
 
+def plot_scoreboard(r: Results) -> Figure:
+    """Draw bars from 1 on a logarithmic axis, so that a win and a loss by the same factor are equally long."""
+    figure, axes = plt.subplots(figsize=(10, 5.2))
+    scores = scoreboard(r)
+    for row, score in enumerate(scores):
+        median, verdict = statistics.median(score.ratios), verdict_of(score.ratios)
+        axes.barh(row, median - 1, left=1, color=VERDICT_COLORS[verdict])
+        axes.hlines(row, min(score.ratios), max(score.ratios), color="black", linewidth=1)
+        end = (max(1, *score.ratios), row)
+        axes.annotate(f"{median:.2f} {verdict}", end, xytext=(5, 0), textcoords="offset points", va="center")
+        if row and score.setup != scores[row - 1].setup:
+            axes.axhline(row - 0.5, color=OTHER_COLOR, linewidth=0.5)
+
+    rows = range(len(scores))
+    axes.set_yticks(rows, [f"{s.engine}, {s.setup}: {s.model}".replace("`", "") for s in scores])
+    axes.secondary_yaxis("right").set_yticks(rows, [f"vs. {s.peer}".replace("`", "") for s in scores])
+    axes.set(xscale="log", xlim=(0.5, 4.2), ylim=(len(scores) - 0.5, -0.5))
+    axes.set_xticks((0.5, 0.75, 1, 1.5, 2, 3), ("0.5", "0.75", "1", "1.5", "2", "3"))
+    axes.minorticks_off()
+    axes.axvline(1, color="black", linewidth=1)
+    figure.suptitle("kvtier's prefill over the best peer's, at equal bytes of pages (lower is better)")
+    figure.supxlabel("Token counts, not time; no GPU. Median and range of three parts of an agent trace.", fontsize=10)
+    return figure
+
+
 CLUSTER_PLOTS = {
+    "scoreboard": plot_scoreboard,
     "three-servers": lambda r: plot_three_servers(r, cases.DENSE, height=5.5),
     "hybrid-models": lambda r: plot_three_servers(r, cases.HYBRID, height=3.2),
     "one-server": plot_one_server,
