@@ -248,7 +248,8 @@ func TestOnlyWindowsKeepAPageForAudits(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				w := &windowNode{testCache: openCache(t, test.model.Namespace(), 3*mib, tier.Config{}), model: test.model}
+				cache := openCache(t, test.model.Namespace(), 3*mib, tier.Config{})
+				w := &windowNode{testCache: cache, model: test.model}
 				w.addTraffic(120) // fills the node
 				_, err := w.Lookup(tier.FetchRequest{
 					Namespace: w.nsID, Hashes: promptHashes(2, 4), HasSlidingWindows: test.hasSlidingWindows,
