@@ -106,8 +106,8 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 
 // ProposeDrain plans a drain without starting it. The plan is empty if the node went down during a
 // running drain. It returns paging.ErrInvalid for bad options, and paging.ErrUnavailable if the
-// node is down, there is no quorum, or there is neither a target nor an object store. It returns
-// ErrStopped if there is nothing left to drain.
+// node is down, or there is neither a target nor an object store. It returns ErrStopped if there is
+// nothing left to drain.
 func (r *Runner) ProposeDrain(
 	ctx context.Context,
 	node ids.NodeID,
@@ -118,8 +118,10 @@ func (r *Runner) ProposeDrain(
 	}
 
 	// The operator may just have restarted or undrained a node, and the local replica may not show that yet.
-	if err := r.catchUp(ctx); err != nil {
-		return nil, err
+	// A node that is cut off still plans from what it knows, but it must not vouch for a drained node.
+	catchUpErr := r.catchUp(ctx)
+	if rec := r.nodeRecord(node); catchUpErr != nil && rec.Drained() {
+		return nil, catchUpErr
 	}
 	if err := r.checkRepeatable(ctx, node); err != nil {
 		return nil, err
@@ -312,7 +314,7 @@ func (r *Runner) Undrain(ctx context.Context, node ids.NodeID, requester string)
 }
 
 // ProposeRebalance plans a rebalance without starting it. It returns paging.ErrInvalid for bad
-// options, and paging.ErrUnavailable without a quorum.
+// options.
 func (r *Runner) ProposeRebalance(
 	ctx context.Context,
 	req *kvtierv1.PlanRebalanceRequest,
@@ -329,10 +331,8 @@ func (r *Runner) ProposeRebalance(
 		}
 	}
 
-	// The operator may just have restarted or undrained a node, and the local replica may not show that yet.
-	if err := r.catchUp(ctx); err != nil {
-		return nil, err
-	}
+	// As in ProposeDrain, a node that is cut off plans from what it knows. Applying the plan needs a quorum.
+	_ = r.catchUp(ctx)
 
 	// Nodes that do not report their usage are planned as down, and are listed in the proposal.
 	usage, unresponsive, err := r.gatherUsage(ctx, opts)
