@@ -193,11 +193,18 @@ func TestCommandsOnACutOffNode(t *testing.T) {
 		"nodes": mustSucceed, "nodes -o json": mustSucceed, "sessions list": mustSucceed, "audit": mustSucceed,
 		"namespaces": mustSucceed, "tenants": mustSucceed, "drain --status " + drained: mustSucceed,
 		"migrate owned --cancel": mustSucceed,
-		"purge --all --dry-run":  mustSucceed, "drain --dry-run " + harness.NodeName(victim): mustSucceed,
+		"purge --all --dry-run":  mustSucceed,
 	} {
 		if output, ok := c.command(victim, line); ok != want || !strings.Contains(output, "cut off or behind") {
 			t.Errorf("kvtier %s: succeeded: %v, want %v and a warning\n%s", line, ok, want, output)
 		}
+	}
+
+	// The leader marks the victim as down after a while. That entry is small, so it may or may not have arrived.
+	output, ok := c.command(victim, "drain --dry-run "+harness.NodeName(victim))
+	hasAnswered := ok || strings.Contains(output, "the node is down")
+	if !hasAnswered || !strings.Contains(output, "cut off or behind") {
+		t.Errorf("a dry run must answer from the local replica, with a warning:\n%s", output)
 	}
 	c.healPartialFaults()
 }

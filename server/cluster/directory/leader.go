@@ -207,6 +207,7 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 		follower.Voter = s.voter
 		follower.Superseded = running[s.node] != s.instance
 		follower.Drained = d.retiring.isRetiring(s.node)
+		follower.LinkBroken = s.voter && d.isLinkBroken(s.node)
 		replicas = append(replicas, follower)
 		caughtUpAt[s.replicaID] = time.Now().Add(-follower.BehindFor)
 	}

@@ -36,6 +36,10 @@ type Replica struct {
 	Drained   bool          // about to be stopped
 	Unknown   bool          // has no node record (removed, or just joined), or has been down for AbandonedAfter
 
+	// LinkBroken marks a voter whose link to the leader is broken. It may be CaughtUp nevertheless: a path that loses
+	// large packets carries the log until the first large entry.
+	LinkBroken bool
+
 	NeverVotes bool // is not eligible as a voter
 	Stopping   bool // has been told to stop, and has not restarted since
 	Released   bool // is Stopping, and may have exited; see CanRelease
@@ -290,7 +294,8 @@ func CanStopDrained(replicas []Replica, self ids.NodeID) bool {
 		}
 		if r.Voter {
 			voters++
-			if !r.Drained && !r.Stopping && (r.CaughtUp || r.isCurrentOn(self)) {
+			isReliable := r.isCurrentOn(self) || (r.CaughtUp && !r.LinkBroken)
+			if isReliable && !r.Drained && !r.Stopping {
 				remaining++
 			}
 		}

@@ -158,6 +158,27 @@ func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 	})
 }
 
+// A voter that loses large packets follows the log while its entries are small. The drain must not rely on it.
+func TestDrainWhileAnotherVoterLosesLargePackets(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		leader, drained := tc.Leader(), tc.Follower()
+		impaired := tc.Running(leader, drained)[0]
+		tc.Net.DropLargePackets(impaired.Index)
+		tc.Eventually(time.Minute, "the impaired node to be marked down",
+			func() bool { return leader.StateOf(impaired.ID) == nodeDown })
+
+		p := leader.waitForPlanState(leader.startDrain(drained, nil), planFailed)
+		if !strings.Contains(p.GetReason(), "quorum") {
+			t.Errorf("the reason does not mention the quorum: %q", p.GetReason())
+		}
+
+		tc.Net.Heal()
+		leader.mustDrain(drained)
+		tc.stopDrained(drained)
+	})
+}
+
 // A voter that has only just died still looks healthy. The drain must not rely on it.
 func TestDrainRightAfterAnotherVoterDies(t *testing.T) {
 	t.Parallel()

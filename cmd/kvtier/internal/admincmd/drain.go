@@ -182,6 +182,14 @@ func drain(
 	started := false
 	nodes, _ := a.Nodes(ctx) // a connection error is reported by the next call
 
+	// A node that is cut off must not vouch for a drained one, which may have been undrained since.
+	isDrained := slices.ContainsFunc(nodes, func(n *kvtierv1.NodeStatus) bool {
+		return n.State == "left" && (n.Name == node || hex.EncodeToString(n.Node) == node)
+	})
+	if err := cli.RequireCurrent(a); err != nil && isDrained {
+		return err
+	}
+
 	// The callback receives the proposal first, and then status updates.
 	line := newStatusLine(stderr)
 	finalStatus, err := a.Drain(ctx, node, options, dryRun, func(p *kvtierv1.PlanProposal, st *kvtierv1.PlanStatus) {
