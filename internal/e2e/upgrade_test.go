@@ -374,10 +374,12 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	u.checkSessions()
 }
 
-// The runbook's loop for nodes without disks keeps the sessions, whichever releases lead and drain.
+// The runbook's loop for nodes without disks keeps the sessions in both directions, whichever releases lead and drain.
 func TestUpgradeOfFullNodesWithoutDisks(t *testing.T) {
 	b := startBusyCluster(t, 14, releasedBuild(t).program)
-	b.runLoop(currentBuild.program)
+	for _, to := range []build{currentBuild, releasedBuild(t), currentBuild} {
+		b.runLoop(to.program)
+	}
 	b.expectCLIOn(0, cliSucceeds, "", "cluster", "finalize")
 	b.finish()
 }
