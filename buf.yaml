@@ -16,8 +16,3 @@ lint:
 breaking:
   use:
     - FILE
-  # Release 0.3 removes Pin. Delete these exceptions once it is tagged.
-  ignore_only:
-    FIELD_NO_DELETE: [proto/kvtier/v1/peers.proto]
-    MESSAGE_NO_DELETE: [proto/kvtier/v1/pages.proto]
-    RPC_NO_DELETE: [proto/kvtier/v1/pages.proto]
