@@ -207,6 +207,7 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 		follower.Voter = s.voter
 		follower.Superseded = running[s.node] != s.instance
 		follower.Drained = d.retiring.isRetiring(s.node)
+		follower.SafeToStop = follower.Drained && d.retiring.wasFoundSafe(s.node)
 		follower.LinkBroken = s.voter && d.isLinkBroken(s.node)
 		replicas = append(replicas, follower)
 		caughtUpAt[s.replicaID] = time.Now().Add(-follower.BehindFor)
@@ -239,6 +240,7 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 
 			follower.Unknown = !known || abandoned
 			follower.Drained = follower.Drained || rec.Drained()
+			follower.SafeToStop = follower.SafeToStop || rec.Drained()
 			follower.NeverVotes = rec.NeverVotes || neverVotes[follower.ID]
 			follower.Stopping = rec.StopPhase != dirstate.NotStopping
 			follower.Released = rec.StopPhase == dirstate.StopReleased
@@ -389,6 +391,14 @@ func (v *retiringVoters) isRetiring(id ids.NodeID) bool {
 	defer v.mu.Unlock()
 	entry := v.nodes[id]
 	return entry != nil && time.Since(entry.requestedAt) < retireTTL
+}
+
+// wasFoundSafe reports whether RetireVoter may have returned true for a node. Its record says so only a moment later.
+func (v *retiringVoters) wasFoundSafe(id ids.NodeID) bool {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	entry := v.nodes[id]
+	return entry != nil && !entry.safeAt.IsZero()
 }
 
 // markRetired records which nodes are safe to stop, once the configuration is stable.

@@ -36,6 +36,9 @@ type Replica struct {
 	Drained   bool          // about to be stopped
 	Unknown   bool          // has no node record (removed, or just joined), or has been down for AbandonedAfter
 
+	// SafeToStop marks a Drained node whose drain has succeeded. It may stop at any moment, and never return.
+	SafeToStop bool
+
 	// LinkBroken marks a voter whose link to the leader is broken. It may be CaughtUp nevertheless: a path that loses
 	// large packets carries the log until the first large entry.
 	LinkBroken bool
@@ -110,6 +113,7 @@ func ExpectedVoters(running, undrained int) int {
 //
 //   - Only a replica that is following (responsive and caught up) gets a vote or the leadership.
 //   - No change may leave the following voters without a quorum.
+//   - No change may make the quorum depend on a node that is safe to stop, not even until the next change.
 //   - An even number of voters adds no fault tolerance, so it is only a transitional step.
 //   - A voter that has been away for replaceAfter is demoted once its replacement is promoted, or
 //     if another voter is drained.
@@ -151,6 +155,9 @@ func NextChange(replicas []Replica, members []Member, self ids.NodeID, replaceAf
 	v.countReplicas(replicas)
 	v.addDrainedCandidates(replicas)
 	c, ok := v.nextChange(replicas)
+	if ok && v.survivesStops(replicas, Change{}) && !v.survivesStops(replicas, c) {
+		c, ok = v.demoteDeparting(replicas)
+	}
 	return c, ok && v.keepsQuorum(c, replicas)
 }
 
@@ -284,6 +291,50 @@ func (v *voterTally) keepsQuorum(c Change, replicas []Replica) bool {
 	return true
 }
 
+// survivesStops reports whether the following voters form a quorum after a change, without those that are safe to stop.
+func (v *voterTally) survivesStops(replicas []Replica, c Change) bool {
+	voters, remaining := 0, 0
+	for _, r := range replicas {
+		changesVote := (c.Kind == Promote || c.Kind == Demote) && r.ID == c.Node && r.Instance == c.Instance
+		if changesVote {
+			r.Voter = c.Kind == Promote
+		}
+		if !r.Voter {
+			continue
+		}
+
+		voters++
+		if v.isFollowing(r) && !r.SafeToStop {
+			remaining++
+		}
+	}
+	return remaining >= quorum(voters)
+}
+
+// demoteDeparting demotes a voter that is lost, or else one that is safe to stop. The quorum cannot count on either, so
+// this makes room for a change that would not survive the stops yet.
+func (v *voterTally) demoteDeparting(replicas []Replica) (Change, bool) {
+	if c, ok := v.demoteLost(replicas); ok {
+		return c, true
+	}
+	for _, r := range replicas {
+		if r.Voter && r.SafeToStop && !r.isCurrentOn(v.self) {
+			return r.newChange(Demote, "it is drained and can be stopped"), true
+		}
+	}
+	return Change{}, false
+}
+
+// demoteLost demotes the first lost voter, if there is one.
+func (v *voterTally) demoteLost(replicas []Replica) (Change, bool) {
+	for _, r := range replicas {
+		if r.Voter && v.isLost(r) {
+			return r.newChange(Demote, "it is unresponsive"), true
+		}
+	}
+	return Change{}, false
+}
+
 // CanStopDrained reports whether all drained nodes can stop without losing the quorum or the
 // leader.
 func CanStopDrained(replicas []Replica, self ids.NodeID) bool {
@@ -320,8 +371,8 @@ func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
 
 	// Demote a lost voter if the count is even or too high, or to let a drained voter retire.
 	if isEven || v.voters > v.wantVoters || (v.drainedVoters > 0 && healthy > 0) {
-		if i := slices.IndexFunc(replicas, func(r Replica) bool { return r.Voter && v.isLost(r) }); i >= 0 {
-			return replicas[i].newChange(Demote, "it is unresponsive"), true
+		if c, ok := v.demoteLost(replicas); ok {
+			return c, true
 		}
 	}
 

@@ -102,6 +102,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 			member := Member{ID: id, Seen: true}
 			isVoter := i == 0 || (i < 5 && rng.IntN(3) > 0)
 			replica := Replica{ID: id, Voter: isVoter, CaughtUp: true, Drained: rng.IntN(3) == 0}
+			replica.SafeToStop = i > 0 && replica.Drained && rng.IntN(2) == 0
 			if i > 0 && rng.IntN(4) == 0 {
 				member.Seen = rng.IntN(2) == 0
 				if !member.Seen {
@@ -202,6 +203,48 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 
 	if casesWithFailure < 1000 {
 		t.Errorf("only %d cases had a failed node", casesWithFailure)
+	}
+}
+
+// A node that was called safe to stop may vanish between any two changes, while other nodes drain or fail.
+func TestNoChangeNeedsANodeThatIsSafeToStop(t *testing.T) {
+	survivesStops := func(replicas []Replica) bool {
+		voters := slices.DeleteFunc(slices.Clone(replicas), func(r Replica) bool { return !r.Voter })
+		needed := quorum(len(voters))
+		remaining := slices.DeleteFunc(voters, func(r Replica) bool { return r.SafeToStop || !r.CaughtUp })
+		return len(remaining) >= needed
+	}
+
+	rng := rand.New(rand.NewPCG(5, 6))
+	for range 20_000 {
+		var replicas []Replica
+		var members []Member
+		for i := range 1 + rng.IntN(8) {
+			r := Replica{ID: ids.NodeID{byte(i + 1)}, Voter: i == 0 || (i < 5 && rng.IntN(3) > 0), CaughtUp: true}
+			r.Drained, r.Stopping = rng.IntN(2) == 0, rng.IntN(8) == 0
+			r.SafeToStop = i > 0 && r.Drained && rng.IntN(2) == 0
+			if i > 0 && rng.IntN(5) == 0 {
+				r.CaughtUp, r.BehindFor = false, []time.Duration{time.Second, time.Minute}[rng.IntN(2)]
+			}
+			replicas, members = append(replicas, r), append(members, Member{ID: r.ID, Seen: r.CaughtUp})
+		}
+
+		self := ids.NodeID{1}
+		for step := 0; ; step++ {
+			change, ok := NextChange(replicas, members, self, 10*time.Second)
+			if !ok {
+				break
+			}
+			if change.Kind == TransferLeadership {
+				self = change.Node
+			}
+
+			after := applyChange(replicas, change)
+			if step > 40 || (survivesStops(replicas) && !survivesStops(after)) {
+				t.Fatalf("step %d is %s %d: %+v", step, change.Kind, change.Node[0], replicas)
+			}
+			replicas = after
+		}
 	}
 }
 
