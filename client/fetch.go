@@ -101,7 +101,8 @@ func (c *Client) lookupChain(
 // a lease with ID 0.
 //
 // The call ends at the deadline of ctx, or else after r.Timeout plus Config.CallTimeout. On a
-// remote client, blocks that exceed Config.ReadBufferBytes miss with ReasonNoSpace.
+// remote client, blocks that exceed Config.ReadBufferBytes miss with ReasonNoSpace. Loading takes at
+// most 90% of Config.CallTimeout there, which is also what an r.Timeout of 0 selects.
 func (c *Client) Fetch(ctx context.Context, r FetchRequest) (*Lease, error) {
 	// A prompt that is shorter than one block has no hashes.
 	if len(r.Hashes) == 0 {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
@@ -12,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/client/internal/pagestream"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // streamTransport is the transport of a remote client. It copies pages to and from private memory
@@ -160,10 +162,21 @@ func (t *streamTransport) completeLease(lease *Lease, receiver *pagestream.Recei
 	lease.Rows = receiver.Rows
 }
 
+// loadTimeout returns how long the node may load pages for r. The stream is silent meanwhile, and fails after
+// CallTimeout of silence, so the node must give up before that. A hung disk then causes misses, and no error.
+func (t *streamTransport) loadTimeout(r *FetchRequest) time.Duration {
+	limit := min(t.client.cfg.CallTimeout/10*9, wire.MaxPageStreamDuration)
+	if r.Timeout > 0 {
+		return min(r.Timeout, limit)
+	}
+	return limit
+}
+
 // readPages runs the ReadPages call for the blocks that receiver expects.
 func (t *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiver *pagestream.Receiver) error {
 	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: receiver.Parts.Words(), Mode: r.Mode.encode()}
 	req.PrefillTokensPerSecond = t.client.cfg.fetchPrefillRate(r.ForceLoad)
+	req.Timeout = conn.EncodeDuration(t.loadTimeout(r))
 	var err error
 	if req.BlockHashes, err = packHashes(r.Hashes[:receiver.Blocks]); err != nil {
 		return err

@@ -4356,7 +4356,10 @@ type ReadPagesRequest struct {
 	// whatever can arrive in time.
 	PrefillTokensPerSecond float64 `protobuf:"fixed64,7,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
 	// Leave the call out of the hit rate, because it repeats another one for the same prompt.
-	Uncounted     bool `protobuf:"varint,8,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	Uncounted bool `protobuf:"varint,8,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	// Time allowed for loading pages, without the time to send them. It is at most half of the time until the call's
+	// deadline, which is also what 0 selects. Nodes of 0.3 ignore it.
+	Timeout       *durationpb.Duration `protobuf:"bytes,9,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4438,6 +4441,13 @@ func (x *ReadPagesRequest) GetUncounted() bool {
 		return x.Uncounted
 	}
 	return false
+}
+
+func (x *ReadPagesRequest) GetTimeout() *durationpb.Duration {
+	if x != nil {
+		return x.Timeout
+	}
+	return nil
 }
 
 // ReadPagesResponse is the header (first message) or a page chunk.
@@ -5455,7 +5465,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rGrantResponse\x125\n" +
 	"\blifetime\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\blifetime\x12\x18\n" +
 	"\arefusal\x18\x02 \x01(\tR\arefusal\x12#\n" +
-	"\rstored_blocks\x18\x03 \x01(\rR\fstoredBlocks\"\x96\x02\n" +
+	"\rstored_blocks\x18\x03 \x01(\rR\fstoredBlocks\"\xcb\x02\n" +
 	"\x10ReadPagesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5464,7 +5474,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vfirst_block\x18\x05 \x01(\rR\n" +
 	"firstBlock\x129\n" +
 	"\x19prefill_tokens_per_second\x18\a \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
-	"\tuncounted\x18\b \x01(\bR\tuncounted\"\x82\x01\n" +
+	"\tuncounted\x18\b \x01(\bR\tuncounted\x123\n" +
+	"\atimeout\x18\t \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\x82\x01\n" +
 	"\x11ReadPagesResponse\x124\n" +
 	"\x06header\x18\x01 \x01(\v2\x1a.kvtier.v1.ReadPagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
@@ -5732,52 +5743,53 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	69, // 54: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
 	69, // 55: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
 	2,  // 56: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	59, // 57: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	60, // 58: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	30, // 59: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	62, // 60: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	60, // 61: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	48, // 62: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	65, // 63: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	6,  // 64: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	19, // 65: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	21, // 66: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	23, // 67: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	31, // 68: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	37, // 69: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	39, // 70: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	41, // 71: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	43, // 72: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	46, // 73: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	49, // 74: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	51, // 75: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	53, // 76: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	55, // 77: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
-	57, // 78: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	61, // 79: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	64, // 80: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	12, // 81: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	20, // 82: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	22, // 83: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	25, // 84: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	32, // 85: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	38, // 86: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	40, // 87: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	42, // 88: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	44, // 89: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	47, // 90: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	50, // 91: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	52, // 92: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	54, // 93: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	56, // 94: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
-	58, // 95: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	63, // 96: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	66, // 97: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	81, // [81:98] is the sub-list for method output_type
-	64, // [64:81] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	69, // 57: kvtier.v1.ReadPagesRequest.timeout:type_name -> google.protobuf.Duration
+	59, // 58: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	60, // 59: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	30, // 60: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	62, // 61: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	60, // 62: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	48, // 63: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	65, // 64: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	6,  // 65: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	19, // 66: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	21, // 67: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	23, // 68: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	31, // 69: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	37, // 70: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	39, // 71: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	41, // 72: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	43, // 73: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	46, // 74: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	49, // 75: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	51, // 76: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	53, // 77: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	55, // 78: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
+	57, // 79: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	61, // 80: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	64, // 81: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	12, // 82: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	20, // 83: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	22, // 84: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	25, // 85: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	32, // 86: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	38, // 87: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	40, // 88: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	42, // 89: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	44, // 90: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	47, // 91: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	50, // 92: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	52, // 93: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	54, // 94: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	56, // 95: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
+	58, // 96: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	63, // 97: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	66, // 98: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	82, // [82:99] is the sub-list for method output_type
+	65, // [65:82] is the sub-list for method input_type
+	65, // [65:65] is the sub-list for extension type_name
+	65, // [65:65] is the sub-list for extension extendee
+	0,  // [0:65] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }

@@ -73,9 +73,14 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	}
 	defer done()
 
+	timeout, err := decodeDuration("timeout", m.GetTimeout(), wire.MaxPageStreamDuration, wire.MaxPageStreamDuration)
+	if err != nil {
+		return err
+	}
+
 	// Leave half of the remaining time for sending.
 	deadline, _ := ctx.Deadline()
-	loadCtx, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
+	loadCtx, cancel := context.WithTimeout(ctx, min(timeout, time.Until(deadline)/2))
 	defer cancel()
 
 	pages, err := p.Hierarchy.Fetch(loadCtx, *req)

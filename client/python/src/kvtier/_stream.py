@@ -223,6 +223,9 @@ def _receive(
     counted: bool,
 ) -> None:
     """Call ReadPages and pass each message to receiver."""
+    # The stream is silent while the node loads, and fails after the call timeout of silence, so the node must give up
+    # before that. A hung disk then causes misses, and no error.
+    load_timeout = min(0.9 * conn.timeouts.call, stream_timeout)
     request = pb.ReadPagesRequest(
         namespace_id=ns.id,
         block_hashes=pack_hashes(hashes),
@@ -231,6 +234,7 @@ def _receive(
         first_block=receiver.first,
         prefill_tokens_per_second=prefill_rate,
         uncounted=not counted,
+        timeout=to_duration(load_timeout),
     )
     conn.begin_call()
     stream: Any = conn.start_rpc(
