@@ -313,6 +313,9 @@ func (w *world) checkGrant(g *grant) {
 		return
 	}
 	causes := w.diskFaults(g.from).on(formerHolders...)
+	if g.missedPurge { // a new node knows the purges before it serves, unless it cannot reach its cluster
+		causes = append(causes, w.history.around(g.from).outages()...)
+	}
 	if len(causes) == 0 {
 		w.fail("grant-lost", "%s has %d of %d blocks; it was on %v", g.prompt, usable, len(g.hashes), formerHolders)
 	}

@@ -142,6 +142,7 @@ type grant struct {
 	prompt      *prompt
 	hashes      []paging.BlockHash
 	from, until time.Time
+	missedPurge bool // the node did not know of an earlier purge, which will delete the pages when it arrives
 
 	// held has the granted pages of each holder, by block. A stopped machine keeps its entry if its disk must.
 	held       map[*machine][]paging.PartSet

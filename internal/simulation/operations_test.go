@@ -195,6 +195,9 @@ func (p *process) grant(q *prompt, lifetime time.Duration) error {
 		prompt: q, hashes: q.hashes(q.blocks), from: time.Now(),
 		held: map[*machine][]paging.PartSet{}, inBucket: make([]paging.PartSet, q.blocks),
 	}
+	g.missedPurge = slices.ContainsFunc(p.w.purges, func(earlier *purge) bool {
+		return earlier.tenant == q.ns.Tenant && earlier.generation > p.inside.Hierarchy.LatestPurge()
+	})
 	mustRefuse := p.mustRefuseGrants()
 	answer, err := engine.Grant(p.w.ctx, q.ns.id, g.hashes, lifetime)
 	if err != nil {

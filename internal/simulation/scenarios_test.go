@@ -33,6 +33,9 @@ var scenarios = map[string]func(*world){
 	"stopped-voter":          keepStoppedVoter,
 	"last-node-has-backups":  drainLastNodeWithBackups,
 	"owner-becomes-voter":    makeOwnerDirectoryOnly,
+	"overlapping-drains":     stopDuringNextDrain,
+	"hung-disk":              loadFromHungDisk,
+	"new-node-cut-off":       grantBeforeJoining,
 	"scale-in":               scaleIn,
 	"scale-away":             scaleAwayAndReturn,
 	"scale-to-zero":          scaleToZero,
@@ -186,6 +189,69 @@ func repeatDrainWithoutQuorum(w *world) {
 		}
 		return nil
 	}))
+}
+
+// stopDuringNextDrain wipes a drained voter at the worst moment, just as the drain of another changes the voters.
+func stopDuringNextDrain(w *world) {
+	w.form(shape{machines: 3})
+	leader := w.leader()
+	followers := slices.DeleteFunc(w.members(), func(m *machine) bool { return m == leader })
+
+	// Among equals, the lowest ID loses its vote first.
+	slices.SortFunc(followers, func(a, b *machine) int {
+		return slices.Compare(a.process.inside.NodeID[:], b.process.inside.NodeID[:])
+	})
+	next, drained := followers[0], followers[1]
+
+	w.expect(w.maintain(drained, func(*machine) error {
+		w.expect(w.drain(drained))
+		var nextDrain sync.WaitGroup
+		defer nextDrain.Wait()
+		nextDrain.Go(func() {
+			// The command may go through the node that is wiped, and must then be repeated.
+			w.await("drain-fails", func() error { return w.maintain(next, w.drain) })
+		})
+		for len(leader.process.voters()) == 3 {
+			time.Sleep(50 * time.Microsecond)
+		}
+
+		drained.process.wipe()
+		time.Sleep(5 * time.Second)
+		drained.start()
+		w.await("ready", drained.checkReady)
+		return nil
+	}))
+}
+
+// loadFromHungDisk asks each node for pages that only a hung disk has. They must miss within the load's timeout.
+func loadFromHungDisk(w *world) {
+	w.form(shape{machines: 2, diskPercent: 100})
+	holder, q := w.fleet[0], w.namespaces[0].newPrompt(turnBlocks)
+	w.expect(holder.process.save(q, 0, q.blocks, true /* isLocal */))
+	restart := w.inject(terminateFault, holder) // empties its RAM
+	restart()
+	w.await("health", w.checkHealthy)
+
+	repair := w.inject(fault{"hang-disk", failsDisk, hangDisk}, holder)
+	defer repair()
+
+	for _, p := range w.caching() {
+		if p.load(q, q.blocks) == nil {
+			w.fail("scenario", "%s has hit without the disk", p)
+		}
+	}
+}
+
+// grantBeforeJoining starts a new node without a network, after a purge. The purge outranks what it grants meanwhile.
+func grantBeforeJoining(w *world) {
+	w.form(shape{machines: 3})
+	w.purge(mainTenant)
+	m := w.addMachine()
+	repair := w.inject(isolateFault, m)
+	defer repair()
+
+	m.start()
+	w.expect(m.process.grant(w.namespaces[0].newPrompt(turnBlocks), time.Minute))
 }
 
 // drainAfterRestart starts each drain as soon as the cluster is healthy after a restart. By then, the other node has
