@@ -646,6 +646,8 @@ func (w *world) checkMirror(s *session) error {
 		w.count("mirror whose owner lacks pages too", nil)
 	case info.GetMirrorLagBlocks() > 0 && isFull[info.GetBackupName()]:
 		w.count("mirror that reports the lag of a full backup", nil)
+	case info.GetMirrorLagBlocks() > 0 && s.metPurge:
+		w.count("mirror that reports the lag of a purged backup", nil)
 	default:
 		return fmt.Errorf("%s has usable blocks %v: %v", q, usable, info)
 	}

@@ -276,6 +276,7 @@ func (w *world) appendTo(s *session) error {
 	first := int(handle.Info().GetBlocks())
 	end := first + turnBlocks
 	w.count("operation save", p.save(q, first, end, false /* isLocal */))
+	s.metPurge = s.metPurge || w.mayBePurged(q.ns, began)
 	mustSucceed(handle.Append(uint64(first), q.hashes(end)[first:]))
 	if err := handle.Wait(w.within(sessionTimeout)); err != nil {
 		return fmt.Errorf("append to %s at %s: %w", s.name, p, err)
