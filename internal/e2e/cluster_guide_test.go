@@ -28,7 +28,8 @@ func serveAsVLLM() error {
 	if !strings.Contains(strings.Join(os.Args, " "), "KvtierConnector") {
 		return errors.New("the engine has no connector")
 	}
-	c, err := client.Open(context.Background(), client.Config{Socket: os.Getenv("KVTIER_SOCKET"), Engine: "guide"})
+	cfg := client.Config{Socket: os.Getenv("KVTIER_SOCKET"), Engine: "guide", StallTimeout: time.Minute}
+	c, err := client.Open(context.Background(), cfg)
 	if err != nil {
 		return err
 	}

@@ -147,7 +147,7 @@ func (r *rolloutCluster) wipeAndRestart(node int) {
 // appendOneBlock adds one block to a session through the node at socket. It never resends
 // earlier blocks, so the session survives only if the cluster preserves it.
 func (r *rolloutCluster) appendOneBlock(ctx context.Context, socket, name string) error {
-	engine, err := client.Open(ctx, client.Config{Socket: socket})
+	engine, err := client.Open(ctx, client.Config{Socket: socket, StallTimeout: time.Minute})
 	if err != nil {
 		return err
 	}

@@ -72,7 +72,9 @@ func fakeEngine() {
 // prompt fetches and then stores the same three blocks each time.
 func prompt(blockTokens uint32) error {
 	ctx := context.Background()
-	c, err := client.Open(ctx, client.Config{Socket: os.Getenv("KVTIER_SOCKET"), Engine: "fake"})
+	// With the default StallTimeout, a busy machine would open the circuit breaker.
+	cfg := client.Config{Socket: os.Getenv("KVTIER_SOCKET"), Engine: "fake", StallTimeout: time.Minute}
+	c, err := client.Open(ctx, cfg)
 	if err != nil {
 		return err
 	}
