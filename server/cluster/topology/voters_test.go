@@ -2,6 +2,7 @@ package topology
 
 import (
 	"fmt"
+	"iter"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -229,16 +230,7 @@ func TestNoChangeNeedsANodeThatIsSafeToStop(t *testing.T) {
 			replicas, members = append(replicas, r), append(members, Member{ID: r.ID, Seen: r.CaughtUp})
 		}
 
-		self := ids.NodeID{1}
-		for step := 0; ; step++ {
-			change, ok := NextChange(replicas, members, self, 10*time.Second)
-			if !ok {
-				break
-			}
-			if change.Kind == TransferLeadership {
-				self = change.Node
-			}
-
+		for step, change := range changesOf(replicas, members, ids.NodeID{1}) {
 			after := applyChange(replicas, change)
 			if step > 40 || (survivesStops(replicas) && !survivesStops(after)) {
 				t.Fatalf("step %d is %s %d: %+v", step, change.Kind, change.Node[0], replicas)
@@ -269,19 +261,11 @@ func TestVotesMoveToEligibleNodes(t *testing.T) {
 			}
 		}
 
-		initial, self, want := replicas, ids.NodeID{1}, votersFor(eligible)
+		initial, want := replicas, votersFor(eligible)
 		voters := func() []Replica {
 			return slices.DeleteFunc(slices.Clone(replicas), func(r Replica) bool { return !r.Voter })
 		}
-		for step := 0; ; step++ {
-			change, ok := NextChange(replicas, members, self, 10*time.Second)
-			if !ok {
-				break
-			}
-			if change.Kind == TransferLeadership {
-				self = change.Node
-			}
-
+		for step, change := range changesOf(replicas, members, ids.NodeID{1}) {
 			replicas = applyChange(replicas, change)
 			target := replicas[change.Node[0]-1]
 			isUnfit := target.Voter && (target.Stopping || target.NeverVotes)
@@ -297,21 +281,33 @@ func TestVotesMoveToEligibleNodes(t *testing.T) {
 	}
 }
 
+// changesOf numbers the changes that self and the leaders after it make, until none is needed.
+func changesOf(replicas []Replica, members []Member, self ids.NodeID) iter.Seq2[int, Change] {
+	return func(yield func(int, Change) bool) {
+		for step := 0; ; step++ {
+			change, ok := NextChange(replicas, members, self, 10*time.Second)
+			if !ok || !yield(step, change) {
+				return
+			}
+			if change.Kind == TransferLeadership {
+				self = change.Node
+			}
+			replicas = applyChange(replicas, change)
+		}
+	}
+}
+
 // runToCompletion applies changes, as a leader does, until none is needed, and returns a transcript.
 func runToCompletion(replicas []Replica, members []Member, self ids.NodeID) string {
 	var out strings.Builder
-	for range 40 {
-		c, ok := NextChange(replicas, members, self, 10*time.Second)
-		if !ok {
-			return out.String() + "final: " + describeReplicas(replicas) + "\n"
+	for step, c := range changesOf(replicas, members, self) {
+		if step == 40 {
+			return out.String() + "the changes do not terminate\n"
 		}
 		fmt.Fprintf(&out, "%s %d: %s\n", c.Kind, c.Node[0], c.Reason)
-		if c.Kind == TransferLeadership {
-			self = c.Node
-		}
 		replicas = applyChange(replicas, c)
 	}
-	return out.String() + "the changes do not terminate\n"
+	return out.String() + "final: " + describeReplicas(replicas) + "\n"
 }
 
 // applyChange returns the replicas after applying c.
