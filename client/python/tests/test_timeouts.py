@@ -10,6 +10,7 @@ import socket
 import threading
 import time
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -66,6 +67,18 @@ def test_call_racing_with_breaker_fails_fast(freezable_node: Node) -> None:
             node.thaw()
         client.wait_ready(60)
         conn.call(request, 60.0)
+
+
+def test_streamed_fetch_limits_the_load_to_less_than_the_call_timeout(nodes: Nodes) -> None:
+    """Otherwise a hung disk causes an error instead of misses. The simulation checks that nodes keep to the limit."""
+    with remote_client(nodes(listen="127.0.0.1:0"), call_timeout=60.0) as client:
+        ns = client.register(LAYOUT)
+        pages = client._connection().pages
+        with mock.patch.object(pages, "ReadPages", wraps=pages.ReadPages) as read_pages:
+            client.fetch(ns, chain(1, 1), timeout=600.0, call_timeout=600.0)
+
+    request = read_pages.call_args.args[0]
+    assert 0 < request.timeout.ToSeconds() < 60
 
 
 @pytest.mark.parametrize("mode", [kvtier.Mode.PREFIX, kvtier.Mode.SET])
