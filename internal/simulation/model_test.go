@@ -167,7 +167,7 @@ type session struct {
 	owners map[*machine]bool
 	// lackedBackup says that an owner has since had no backup node, which the cluster reports to its operator.
 	lackedBackup bool
-	// metPurge says that it has grown during a purge. A backup that learns of the purge later deletes those pages.
+	// metPurge says that it has grown during a purge. The backup's old pages may then have counted as a copy.
 	metPurge bool
 }
 

@@ -36,6 +36,7 @@ var scenarios = map[string]func(*world){
 	"overlapping-drains":     stopDuringNextDrain,
 	"hung-disk":              loadFromHungDisk,
 	"new-node-cut-off":       grantBeforeJoining,
+	"backup-misses-purge":    mirrorDuringPurge,
 	"scale-in":               scaleIn,
 	"scale-away":             scaleAwayAndReturn,
 	"scale-to-zero":          scaleToZero,
@@ -252,6 +253,32 @@ func grantBeforeJoining(w *world) {
 
 	m.start()
 	w.expect(m.process.grant(w.namespaces[0].newPrompt(turnBlocks), time.Minute))
+}
+
+// mirrorDuringPurge repeats a purged turn while the backup has yet to learn of the purge. The owner takes the backup's
+// old pages for a copy. Once they are deleted, the session must report a lag, as it does after an eviction.
+func mirrorDuringPurge(w *world) {
+	w.form(shape{machines: 2, hasVoters: true})
+	s := newSession(w.namespaces[0])
+	s.isMirrored = true
+	w.sessions = append(w.sessions, s)
+	mirrorTurn := func() {
+		w.await("session-stuck", func() error { return w.appendTo(s) })
+		time.Sleep(time.Second) // for the copy
+	}
+	mirrorTurn()
+	owner, backup := s.owner.process, w.fleet[1-s.owner.index]
+
+	repair := w.inject(fault{"hang-log", stallsLog, hangLog}, backup)
+	var purging sync.WaitGroup
+	purging.Go(func() { w.purge(mainTenant) })
+	for owner.inside.Hierarchy.LatestPurge() == 0 {
+		time.Sleep(100 * time.Millisecond)
+	}
+	mirrorTurn()
+	repair()
+	purging.Wait()
+	w.await("mirror", func() error { return w.checkMirror(s) })
 }
 
 // drainAfterRestart starts each drain as soon as the cluster is healthy after a restart. By then, the other node has
