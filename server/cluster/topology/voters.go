@@ -155,7 +155,10 @@ func NextChange(replicas []Replica, members []Member, self ids.NodeID, replaceAf
 	v.countReplicas(replicas)
 	v.addDrainedCandidates(replicas)
 	c, ok := v.nextChange(replicas)
-	if ok && v.survivesStops(replicas, Change{}) && !v.survivesStops(replicas, c) {
+
+	// A node that was called safe to stop may vanish at any moment, so no change may make the quorum need it.
+	survivesStopsNow := v.survivesStops(replicas, Change{})
+	if ok && survivesStopsNow && !v.survivesStops(replicas, c) {
 		c, ok = v.demoteDeparting(replicas)
 	}
 	return c, ok && v.keepsQuorum(c, replicas)
