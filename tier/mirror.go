@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file protects the two copies of a mirrored session's blocks.
@@ -109,9 +110,16 @@ func (h *Hierarchy) mirrorLimitLocked(t *tenant) int64 {
 	c := h.catalog
 	l := c.lastLevelOf(t)
 	s := l.shares[t.num]
-	room := c.roomInRAM(s)
-	if l != c.ram {
+
+	var room int64
+	switch {
+	case l == c.ram:
+		room = c.roomInRAM(s)
+	case c.disks.anyInState(storage.Ready):
 		room, _ = h.flusher.roomLocked(s)
+	default:
+		// Disks that are bypassed or loading report no room, although they may be almost empty.
+		room = max(0, s.limit-s.used())
 	}
 	return (s.used() + room) / mirrorDivisor
 }
