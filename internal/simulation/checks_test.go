@@ -535,11 +535,14 @@ func (w *world) checkHealed() {
 		w.await("ready", m.checkReady)
 	}
 	w.await("plans-end", w.checkNoPlans)
+	var laggingMirrors []*session
 	for _, s := range w.sessions {
 		w.await("session-stuck", func() error { return w.appendTo(s) })
 		w.await("migration-ends", func() error { return w.checkSessionIsActive(s) })
 		w.await("session-hashes", func() error { return w.checkHashes(s) })
-		w.await("mirror", func() error { return w.checkMirror(s) })
+		if !w.awaitMirror(s) {
+			laggingMirrors = append(laggingMirrors, s)
+		}
 	}
 	w.await("health", w.checkHealthy)
 	for _, g := range w.grants {
@@ -554,6 +557,7 @@ func (w *world) checkHealed() {
 		w.await("claims", p.checkClaims)
 		w.await("leak", p.checkNothingPinned)
 	}
+	w.checkMirrorsRecover(laggingMirrors) // last, because the grants expire meanwhile
 }
 
 func (m *machine) checkReady() error {
@@ -622,6 +626,37 @@ func (w *world) checkHashes(s *session) error {
 	return nil
 }
 
+var errBackupLostPages = errors.New("a purge or a disk fault explains the reported lag")
+
+// awaitMirror waits until checkMirror passes. It returns false if the backup has lost pages to a purge or a disk fault.
+func (w *world) awaitMirror(s *session) bool {
+	began := time.Now()
+	var hasLostPages bool
+	w.await("mirror", func() error {
+		err := w.checkMirror(s)
+		isLasting := time.Since(began) > patience/2 // a copy that is still running causes a lag too
+		hasLostPages = isLasting && errors.Is(err, errBackupLostPages)
+		if hasLostPages {
+			w.excuse("lag of a mirror", err)
+			return nil
+		}
+		return err
+	})
+	return !hasLostPages
+}
+
+// checkMirrorsRecover: an append replaces the pages that a backup has lost, at most 10 minutes later.
+func (w *world) checkMirrorsRecover(sessions []*session) {
+	if len(sessions) == 0 {
+		return
+	}
+	time.Sleep(10 * time.Minute)
+	for _, s := range sessions {
+		w.await("session-stuck", func() error { return w.appendTo(s) })
+		w.await("mirror", func() error { return w.checkMirror(s) })
+	}
+}
+
 // checkMirror: a mirrored session's backup has the pages that its owner has, or the session reports a lag.
 func (w *world) checkMirror(s *session) error {
 	if !s.isMirrored || len(w.caching()) == 1 {
@@ -634,8 +669,10 @@ func (w *world) checkMirror(s *session) error {
 	}
 
 	info := answer.GetSession()
-	usable, isFull := map[string]int{}, map[string]bool{}
+	usable, isFull, hadBadReads := map[string]int{}, map[string]bool{}, map[string]bool{}
 	for _, p := range w.serving() {
+		hadDiskFault := len(w.diskFaults(s.created).on(p.machine)) > 0
+		hadBadReads[p.name] = hadDiskFault && p.inside.Hierarchy.Metrics().DroppedCopies > 0
 		isFull[p.name] = p.isFullFor(q.ns.Tenant)
 		usable[p.name] = q.ns.usablePrefix(q.blocks, [][]paging.PartSet{p.storedParts(q.ns, q.hashes(q.blocks))})
 	}
@@ -646,8 +683,8 @@ func (w *world) checkMirror(s *session) error {
 		w.count("mirror whose owner lacks pages too", nil)
 	case info.GetMirrorLagBlocks() > 0 && isFull[info.GetBackupName()]:
 		w.count("mirror that reports the lag of a full backup", nil)
-	case info.GetMirrorLagBlocks() > 0 && s.metPurge:
-		w.count("mirror that reports the lag of a purged backup", nil)
+	case info.GetMirrorLagBlocks() > 0 && (s.metPurge || hadBadReads[info.GetBackupName()]):
+		return fmt.Errorf("%s has usable blocks %v: %w", q, usable, errBackupLostPages)
 	default:
 		return fmt.Errorf("%s has usable blocks %v: %v", q, usable, info)
 	}
