@@ -99,10 +99,12 @@ func (w *world) checkSaveIsReadable(p *process, q *prompt, blocks int, began tim
 		return
 	}
 
-	// A full node may evict a prompt during its own write; see ADR 29.
+	// A full node may evict a prompt during its own write; see ADR 29. If it has spilled the blocks first, they miss
+	// until the peer's claims reach the directory.
 	removals, _, _ := p.inside.Hierarchy.History(q.ns.id, q.hashes(blocks))
 	wasEvicted := slices.ContainsFunc(removals, func(removal tier.RemovalRecord) bool {
-		return removal.Reason == tier.RemovalEvicted && removal.At.After(began.Add(-time.Second))
+		isEviction := removal.Reason == tier.RemovalEvicted || removal.Reason == tier.RemovalHandedOver
+		return isEviction && removal.At.After(began.Add(-time.Second))
 	})
 	if wasEvicted && p.isFullFor(q.ns.Tenant) {
 		w.count("save that a full node evicted at once", nil)
