@@ -9,6 +9,7 @@ from __future__ import annotations
 import recording_cuda  # isort: split
 
 import contextlib
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Any
@@ -88,16 +89,30 @@ class Kvtier(Subject):
         self._calls: Counter[bytes] = Counter()
         for name in ("call", "unary"):
             monkeypatch.setattr(Connection, name, counting(getattr(Connection, name), self._calls))
-        for name in ("submit", "_report"):
-            monkeypatch.setattr(self._worker._loader, name, mock.Mock(wraps=getattr(self._worker._loader, name)))
+
+        # A load that is reported during its own step lets the request run a step earlier, which moves a save into
+        # or out of the measured steps. So every load is reported between its step and the next.
+        self._in_step = threading.Lock()
+        self._reported_loads = 0
+        loader = self._worker._loader
+        report = loader._report
+
+        def report_between_steps(load: Any) -> None:
+            with self._in_step:
+                report(load)
+                self._reported_loads += 1
+
+        monkeypatch.setattr(loader, "_report", report_between_steps)
+        monkeypatch.setattr(loader, "submit", mock.Mock(wraps=loader.submit))
         self._saved = mock.Mock(wraps=self._worker.saver._report)
         monkeypatch.setattr(self._worker.saver, "_report", self._saved)
 
     def step(self) -> None:
-        super().step()
+        with self._in_step:
+            super().step()
         finish_saves(self.engine)
         loader = self._worker._loader
-        eventually("the loads to end", lambda: loader._report.call_count == loader.submit.call_count)
+        eventually("the loads to end", lambda: self._reported_loads == loader.submit.call_count)
 
     def run(self, *prompts: list[int]) -> None:
         super().run(*prompts)
