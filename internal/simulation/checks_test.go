@@ -636,7 +636,10 @@ func (w *world) awaitMirror(s *session) bool {
 	var hasLostPages bool
 	w.await("mirror", func() error {
 		err := w.checkMirror(s)
-		isLasting := time.Since(began) > patience/2 // a copy that is still running causes a lag too
+
+		// A copy that is still running causes a lag too, so only a lasting one is excused. That must happen well
+		// before the wait fails.
+		isLasting := time.Since(began) > patience/2
 		hasLostPages = isLasting && errors.Is(err, errBackupLostPages)
 		if hasLostPages {
 			w.excuse("lag of a mirror", err)
