@@ -251,6 +251,13 @@ func (bl *backlog) countLeft(
 	return bl.scan(ctx, finder, func(b *unreplicatedBlock, o outcome) {
 		cause := cmp.Or(o.cause, bl.floorCause(b), unoffered)
 
+		// If the peer that took the block has left, no offer has failed, and only the time for another was lacking.
+		// If no peer remains, the blocks that the last pass has offered fail the drain.
+		hasLostItsHolder := o.cause == leftUnreachable && o.failures == 0
+		if hasLostItsHolder && unoffered == leftDeadline {
+			cause = leftDeadline
+		}
+
 		// The object store's index does not overrule a failed upload of the last node.
 		var inStore [1]paging.PartSet
 		if store := finder.r.cfg.ObjectStore; store != nil && cause != leftNotUploaded {

@@ -453,6 +453,36 @@ func TestDeadlineDuringEvacuation(t *testing.T) {
 	}
 }
 
+// A peer that has taken blocks leaves too late for them to move again. That fails the drain only if no peer remains.
+func TestTargetLeavesShortlyBeforeTheDeadline(t *testing.T) {
+	t.Parallel()
+	options := &kvtierv1.PlanOptions{NodeBytesPerSecond: 25 * pageBytes, DeadlineMs: 20_000}
+	for name, test := range map[string]struct {
+		nodes int
+		leave func(peer *testNode)
+		state kvtierv1.PlanState
+	}{
+		"one of two drains":    {3, func(peer *testNode) { peer.startDrain(peer, options) }, planDone},
+		"one of three crashes": {4, func(peer *testNode) { peer.Crash() }, planDone},
+		"the only one crashes": {2, func(peer *testNode) { peer.Crash() }, planFailed},
+	} {
+		withCluster(t, test.nodes, func(t *testing.T, tc *testCluster) {
+			drained, peer := tc.Leader(), tc.Follower()
+			drained.fill(1, 20)
+			id := drained.startDrain(drained, options)
+			time.Sleep(19 * time.Second)
+			if taken := peer.countFilled(1, 20); taken < 80 {
+				t.Fatalf("%s: the peer has taken only %d blocks, which could move again in time", name, taken)
+			}
+			test.leave(peer)
+
+			if p := drained.waitForPlan(id, time.Minute); p.GetState() != test.state {
+				t.Errorf("%s: got plan %v, want %v", name, p, test.state)
+			}
+		})
+	}
+}
+
 // A command of release 0.3 may still send drop_cold. Its drain succeeds, and moves the cold blocks too.
 func TestDropColdIsIgnored(t *testing.T) {
 	t.Parallel()
