@@ -28,6 +28,7 @@ var errLinkBroken = errors.New("the link to the candidate is broken")
 // elect a new one.
 type raftTransport struct {
 	*raft.NetworkTransport
+	raft     atomic.Pointer[raft.Raft] // nil while Raft is starting
 	isolated atomic.Bool
 	start    time.Time
 	contacts sync.Map // raft.ServerID -> *contact
@@ -89,6 +90,15 @@ func (t *raftTransport) dispatch(rpc raft.RPC, deliver func(raft.RPC)) {
 			rpc.Respond(nil, errLinkBroken)
 			return
 		}
+		t.passAsVoter(&request.RPCHeader)
+	case *raft.RequestVoteRequest:
+		t.passAsVoter(&request.RPCHeader)
+	case *raft.TimeoutNowRequest:
+		// Raft would campaign even without a vote, and because of passAsVoter it could win.
+		if !slices.Contains(t.voters(), raft.ServerID(t.LocalAddr())) {
+			rpc.Respond(nil, errNotAVoter)
+			return
+		}
 	case *raft.AppendEntriesRequest:
 		t.noteCommit(request.LeaderCommitIndex)
 	}
@@ -141,6 +151,9 @@ func (t *raftTransport) AppendEntries(
 	args *raft.AppendEntriesRequest,
 	resp *raft.AppendEntriesResponse,
 ) error {
+	if err := t.awaitDemotions(id, args); err != nil {
+		return err
+	}
 	if t.isolated.Load() {
 		return errIsolated
 	}
