@@ -187,7 +187,7 @@ func (bl *backlog) scan(
 					// If the remaining peers have declined hotter blocks, no pass offers this one again. It must then
 					// have their cause, or the loss of one peer would fail the drain in every attempt.
 					b.peer = ids.NodeID{}
-					f(b, outcome{cause: cmp.Or(bl.floorCause(b), leftUnreachable)})
+					f(b, outcome{holder: &q.holder, cause: cmp.Or(bl.floorCause(b), leftUnreachable)})
 				default:
 					b.peer = ids.NodeID{} // the claim is stale
 					f(b, outcome{cause: leftPeersFull})
@@ -251,10 +251,9 @@ func (bl *backlog) countLeft(
 	return bl.scan(ctx, finder, func(b *unreplicatedBlock, o outcome) {
 		cause := cmp.Or(o.cause, bl.floorCause(b), unoffered)
 
-		// If the peer that took the block has left, no offer has failed, and only the time for another was lacking.
-		// If no peer remains, the blocks that the last pass has offered fail the drain.
-		hasLostItsHolder := o.cause == leftUnreachable && o.failures == 0
-		if hasLostItsHolder && unoffered == leftDeadline {
+		// If the peer that took the block has left and another remains, only the time for a new offer was lacking.
+		hasLostItsHolder := o.holder != nil && o.cause == leftUnreachable
+		if hasLostItsHolder && unoffered == leftDeadline && finder.hasPeerBesides(*o.holder) {
 			cause = leftDeadline
 		}
 

@@ -67,6 +67,25 @@ func TestWhenAnOfferedBlockHasMoved(t *testing.T) {
 	}
 }
 
+func TestHolderCrashesAfterTheLastOffer(t *testing.T) {
+	t.Parallel()
+	for nodes, want := range map[int]kvtierv1.LeftCause{2: leftUnreachable, 3: leftDeadline} {
+		withCluster(t, nodes, func(t *testing.T, tc *testCluster) {
+			from, holder := tc.Leader(), tc.Follower()
+			from.write(1, 0, 1)
+			blocks := newBacklog()
+			blocks.markMoved(paging.BlockID{Namespace: tc.NamespaceID, Hash: chain(1, 1)[0]}, &holder.ID)
+			holder.Crash()
+
+			left := tally{}
+			blocks.countLeft(t.Context(), from.runner.newReplicaFinder(), leftDeadline, left)
+			if left[tallyKey{tc.Namespace.Tenant, want}].blocks != 1 {
+				t.Errorf("%d nodes: got %v, want one block left with %v", nodes, left, want)
+			}
+		})
+	}
+}
+
 func TestDrainLeavesLowValueBlocks(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {

@@ -98,6 +98,14 @@ func (finder *replicaFinder) isDurable(peer ids.NodeID) bool {
 	return finder.hasDisks[peer] || !finder.hasDisks[finder.r.cfg.Self]
 }
 
+// hasPeerBesides reports whether a peer other than the given one is in service.
+func (finder *replicaFinder) hasPeerBesides(peer ids.NodeID) bool {
+	if finder.up[peer] {
+		return len(finder.up) > 1
+	}
+	return len(finder.up) > 0
+}
+
 // onlyStoreIsLeft reports whether there is an object store, and no other node is in service.
 func (finder *replicaFinder) onlyStoreIsLeft() bool {
 	return len(finder.up) == 0 && finder.r.cfg.ObjectStore != nil
