@@ -8,7 +8,7 @@
 //   - Directory.Propose forwards a command to the leader and retries until its outcome is known.
 //   - Claimer keeps this node's claims in sync with what it holds.
 //   - The leader manages the set of voters (leader.go), and hands over to a voter that more nodes can
-//     reach (partition.go). Its loss during a change of voters does not block elections (voterchange.go).
+//     reach (partition.go). voterchange.go deals with its loss during a change of voters.
 //   - StaleReason reports that the replica is cut off or behind (freshness.go).
 //   - A replica whose disk hangs or fails isolates itself and restarts Raft when the disk recovers
 //     (diskmonitor.go).

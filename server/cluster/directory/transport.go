@@ -92,7 +92,10 @@ func (t *raftTransport) dispatch(rpc raft.RPC, deliver func(raft.RPC)) {
 		}
 		t.passAsVoter(&request.RPCHeader)
 	case *raft.RequestVoteRequest:
-		t.passAsVoter(&request.RPCHeader)
+		// A replica of release 0.3 accepts a transfer even after its demotion.
+		if !request.LeadershipTransfer {
+			t.passAsVoter(&request.RPCHeader)
+		}
 	case *raft.TimeoutNowRequest:
 		// Raft would campaign even without a vote, and because of passAsVoter it could win.
 		if !slices.Contains(t.voters(), raft.ServerID(t.LocalAddr())) {

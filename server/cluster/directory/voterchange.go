@@ -16,7 +16,8 @@ import (
 //   - A replica also votes for a candidate that its own configuration does not list as a voter. See passAsVoter.
 //   - A demoted replica campaigns until its demotion is committed. awaitDemotions makes that unnecessary.
 //
-// Without either, a connected majority can wait forever for the lost leader.
+// Without either, a connected majority can wait forever for the lost leader. A change between one and three voters
+// still passes through two, which survive no loss.
 
 const commitPollInterval = 2 * time.Millisecond
 
@@ -60,16 +61,18 @@ func (t *raftTransport) passAsVoter(candidate *raft.RPCHeader) {
 //
 // If only the demoted follower had such an entry, it would neither campaign nor vote for the others, whose logs are
 // shorter and who still need its vote. The wait cannot delay the commit, which does not count that follower.
+// Pipelined requests would bypass it, so rpcsInFlight must stay 1.
 func (t *raftTransport) awaitDemotions(follower raft.ServerID, request *raft.AppendEntriesRequest) error {
 	for _, entry := range request.Entries {
-		// A new leader does not know yet which older entries are committed. A later one may have promoted the follower
-		// again, so waiting for those could block the quorum.
-		isPending := entry.Term == request.Term && entry.Index > request.LeaderCommitIndex
-		if entry.Type != raft.LogConfiguration || !isPending {
+		if entry.Type != raft.LogConfiguration || entry.Index <= request.LeaderCommitIndex {
 			continue
 		}
+
+		// A new leader does not know yet which older entries are committed. If a later one has promoted the follower
+		// again, the quorum may need it. For a new entry, t.voters says nothing, because Raft sends the entry first.
+		isPromotedAgain := entry.Term < request.Term && slices.Contains(t.voters(), follower)
 		hasVote := slices.Contains(votersOf(raft.DecodeConfiguration(entry.Data)), follower)
-		if !hasVote && !t.awaitCommit(entry.Index) {
+		if !hasVote && !isPromotedAgain && !t.awaitCommit(entry.Index) {
 			return errUncommittedDemotion
 		}
 	}

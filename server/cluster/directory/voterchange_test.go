@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"testing"
@@ -83,28 +84,48 @@ func TestReplicaWithoutAVoteRefusesLeadership(t *testing.T) {
 	})
 }
 
+// A new leader withholds an earlier term's demotion too, unless the follower has been promoted again.
+func TestDemotionOfAnEarlierTerm(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc, leader, spare := newClusterWithSpare(t)
+		r := tc.node(leader).current.Load()
+		configuration := raft.EncodeConfiguration(r.id.asOnlyVoter())
+		uncommitted := &raft.Log{Index: 1 << 40, Term: 1, Type: raft.LogConfiguration, Data: configuration}
+		request := &raft.AppendEntriesRequest{Term: 2, Entries: []*raft.Log{uncommitted}}
+
+		for follower, want := range map[ids.NodeID]error{spare: errUncommittedDemotion, nodeAfter(leader): nil} {
+			err := r.transport.awaitDemotions(tc.node(follower).current.Load().id.raftID(), request)
+			if !errors.Is(err, want) {
+				t.Errorf("follower %s: got %v, want %v", follower.Short(), err, want)
+			}
+		}
+	})
+}
+
 // passAsVoter gives all unknown candidates the same ID, so this checks that Raft still tells them apart.
 func TestUnknownCandidatesGetOneVotePerTerm(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		tc, leader, spare := newClusterWithSpare(t)
-		term := tc.node(leader).Term() + 1
-		transport := tc.node(spare).current.Load().transport
-		to := tc.node(nodeAfter(leader)).current.Load().id.raftID()
+		voter := nodeAfter(leader)
+		tc.kill(t, leader)
+		tc.kill(t, nodeAfter(voter))
+		time.Sleep(5 * time.Second) // a replica that has a leader grants no vote
 
-		for i, want := range []bool{true, false} {
+		term := tc.node(voter).Term() + 1
+		transport := tc.node(spare).current.Load().transport
+		to := tc.node(voter).current.Load().id.raftID()
+		for i, test := range []struct{ isTransfer, want bool }{{true, false}, {false, true}, {false, false}} {
 			candidate := []byte(replicaID{statetest.NodeID(50 + i), 1}.String())
 			header := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: candidate, Addr: candidate}
 			request := &raft.RequestVoteRequest{
-				RPCHeader:          header,
-				Term:               term,
-				LastLogTerm:        term,
-				LeadershipTransfer: true,
+				RPCHeader: header, Term: term, LastLogTerm: term, LeadershipTransfer: test.isTransfer,
 			}
 			var response raft.RequestVoteResponse
 			err := transport.RequestVote(to, raft.ServerAddress(to), request, &response)
-			if err != nil || response.Granted != want {
-				t.Errorf("candidate %d: got vote %v and error %v, want %v", i, response.Granted, err, want)
+			if err != nil || response.Granted != test.want {
+				t.Errorf("candidate %d: got vote %v and error %v, want %v", i, response.Granted, err, test.want)
 			}
 		}
 	})
