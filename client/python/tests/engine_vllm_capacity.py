@@ -219,7 +219,7 @@ def test_dense_chats(tmp_path: Path) -> None:
     check_prediction(run, scenario, MAX_DENSE_ERROR, tmp_path)
 
 
-_KIMI = replace(_RECURRENT, blocks=120, page_bytes=kimi.PAGE_BYTES)
+_KIMI = replace(_RECURRENT, blocks=72, page_bytes=kimi.PAGE_BYTES)
 
 
 def kimi_engine(directory: Path, node: Any) -> Any:
