@@ -73,6 +73,18 @@ func splitMix(state *uint64) uint64 {
 		replacement: "$0; if gp.bubble != nil { j = uint32(simulationRand()) % uint32(norder+1) }",
 	},
 	{
+		// A select would start its timers in the order of their channels' addresses, which differs between runs.
+		file:        "runtime/select.go",
+		anchor:      "\tblockTimerChan(c)",
+		replacement: "",
+	},
+	{
+		// It starts them in the seeded order of its cases instead.
+		file:        "runtime/select.go",
+		anchor:      "// wait for someone to wake us up",
+		replacement: "for _, i := range pollorder { if c := scases[i].c; c.timer != nil { blockTimerChan(c) } }",
+	},
+	{
 		// The seed orders the timers that fire at the same fake time.
 		file:        "runtime/time.go",
 		anchor:      "t.rand = cheaprand()",
