@@ -3,6 +3,7 @@ package tracerecord
 import (
 	"hash/maphash"
 	"math"
+	"slices"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -82,6 +83,18 @@ func (n *blockNumbers) ofReply(digests []uint64) *kvtierv1.TraceReply {
 		return reply
 	}
 	return nil
+}
+
+// unnumberedTail returns the set of a chain's digests after the last one that has a number.
+func (n *blockNumbers) unnumberedTail(digests []uint64) map[uint64]bool {
+	tail := map[uint64]bool{}
+	for _, digest := range slices.Backward(digests) {
+		if _, isKnown := n.blocks[digest]; isKnown {
+			break
+		}
+		tail[digest] = true
+	}
+	return tail
 }
 
 // sequenceNumber returns the number of a key, and gives it the next one if it has none.

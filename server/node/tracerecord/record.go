@@ -192,12 +192,11 @@ func (r *recording) sendCalls(until time.Time) (limit string, _ error) {
 		}
 
 		if c.GetRequest() == nil {
-			if reply := r.blocks.ofReply(c.GetBlocks()); reply != nil {
-				r.replies = append(r.replies, reply)
-			}
+			r.addReply(c)
 			continue
 		}
 
+		r.addFoundReplies(c)
 		if err := r.send(&kvtierv1.RecordTraceResponse{Request: r.number(c)}); err != nil {
 			return "", err
 		}
@@ -207,6 +206,36 @@ func (r *recording) sendCalls(until time.Time) (limit string, _ error) {
 		}
 	}
 	return "", nil
+}
+
+// addReply records the blocks of a save that nothing has named before. Repeating it for a save has no effect.
+func (r *recording) addReply(save timedCall) {
+	if reply := r.blocks.ofReply(save.GetBlocks()); reply != nil {
+		r.replies = append(r.replies, reply)
+	}
+}
+
+// addFoundReplies records the delayed saves whose blocks a lookup has found, which proves that they are not those of
+// its own prompt. An agent's next turn often comes within saveDelay, and the reply would then look older than the
+// recording.
+func (r *recording) addFoundReplies(lookup timedCall) {
+	request, prompt := lookup.GetRequest(), lookup.GetBlocks()
+	foundBlocks := int(request.GetFoundTokens() / max(request.GetBlockTokens(), 1))
+	unexplained := r.blocks.unnumberedTail(prompt[:min(foundBlocks, len(prompt))])
+	if len(unexplained) == 0 {
+		return
+	}
+
+	for _, c := range r.pending {
+		if c.at.Sub(lookup.at) > saveDelay {
+			break // the remaining saves came after the lookup
+		}
+		blocks := c.GetBlocks()
+		isSave := c.GetRequest() == nil && len(blocks) > 0
+		if isSave && unexplained[blocks[len(blocks)-1]] {
+			r.addReply(c)
+		}
+	}
 }
 
 // number completes a call's request with its time, its sequence numbers and the replies that precede it.

@@ -179,6 +179,22 @@ func TestOneLinePerRequest(t *testing.T) {
 			c.b.ObserveLookup(chain(c.dense, 0, 7), nil, 0)
 		}, "0:[0], 1:[0 1 2 3] after reply [0 1] after reply [1 2], 1:[0]"},
 
+		"a turn follows its reply at once, and is saved before its report": {func(c *testCluster) {
+			c.a.ObserveLookup(chain(c.dense, 0, 7), nil, 0)
+			save(c.a, c.dense, 0, 0, 7, 8)
+			save(c.a, c.dense, 2, 8, 9)
+			save(c.b, c.dense, 3, 9, 10)
+			c.b.ObserveLookup(chain(c.dense, 0, 7, 8, 9, 10), nil, 3)
+			time.Sleep(2 * saveDelay)
+			c.b.ObserveLookup(chain(c.dense, 0, 7), nil, 0)
+		}, "0:[0], 1:[0 1 2 3] own 0 found 48 after reply [0 1] after reply [1 2], 1:[0]"},
+
+		"a request saves blocks again that are older than the recording": {func(c *testCluster) {
+			c.a.ObserveLookup(chain(c.dense, 0, 7), nil, 0)
+			c.a.ObserveLookup(chain(c.dense, 0, 7, 8), nil, 2)
+			save(c.a, c.dense, 1, 7, 8)
+		}, "0:[0], 0:[0 1] own 0 found 32"},
+
 		"some engines cannot be predicted": {func(c *testCluster) {
 			backend := c.register(func(ns *paging.Namespace) { ns.Layout.EngineLayout = "sglang-1.0/page_first" })
 			windowed := c.register(func(ns *paging.Namespace) { ns.Layout.Parts[1].LastBlocks = 2 })
