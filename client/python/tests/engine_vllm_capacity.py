@@ -112,8 +112,8 @@ def check_prediction(run: Run, scenario: Scenario, max_error: float, directory: 
 
     # A warm recording cannot show what was evicted before it began, which larger nodes would still have had.
     # The report must say so, and may then overstate their prefill.
+    assert any("began before the recording" in warning for warning in report["warnings"]) == is_warm
     if is_warm:
-        assert any("began before the recording" in warning for warning in report["warnings"])
         errors[1] = min(errors[1], 0)
     assert max(map(abs, errors)) <= max_error
     assert computed[0] > (1 + max_error) * computed[1], "the size hardly matters, so the case proves little"
@@ -206,8 +206,12 @@ def converse(engines: list[Any], turns: list[Turn], hash_tokens: int) -> int:
 
 
 def test_dense_chats(tmp_path: Path) -> None:
-    """Replies take more space than the questions, although no lookup names them before they return."""
-    turns = chats(20, 7, lambda rng, turn: (rng.randint(BLOCK, (2 if turn else 8) * BLOCK), 2 * BLOCK))
+    """Replies take more space than the questions, although no lookup names them before they return.
+
+    Nodes pool their space in the background, so which conversations they evict differs between runs. There must be
+    enough for that to average out, and a node's reserve of 1/16 must hold a conversation, as that of a real one does.
+    """
+    turns = chats(80, 7, lambda rng, turn: (rng.randint(BLOCK, (2 if turn else 8) * BLOCK), 2 * BLOCK))
 
     def run(system: systems.Kvtier, path: Path | None) -> int:
         with contextlib.closing(replay._Servers(system)) as servers:
@@ -215,7 +219,7 @@ def test_dense_chats(tmp_path: Path) -> None:
                 computed = converse(servers.engines, turns, BLOCK)
             return computed - servers.totals()["audit_tokens"]
 
-    scenario = replace(_DENSE, blocks=96, page_bytes=64 << 10, engine_blocks=130)
+    scenario = replace(_DENSE, blocks=384, page_bytes=64 << 10, engine_blocks=520)
     check_prediction(run, scenario, MAX_DENSE_ERROR, tmp_path)
 
 
