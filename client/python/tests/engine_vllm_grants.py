@@ -161,6 +161,19 @@ def test_slow_decision_delays_no_step(start: Start, node: Node) -> None:
     assert held_tokens(node) == 320 + 96
 
 
+@pytest.mark.parametrize("is_evicted", [False, True], ids=["kept", "evicted"])
+@pytest.mark.parametrize("model", ["full", "full+window", "full+chunked", "full+mamba", "two block sizes"])
+def test_saves_overtake_the_decision(start: Start, node: Node, model: str, is_evicted: bool) -> None:
+    engine = start(node, MODELS[model])
+    with pause_calls(kvtier.Client, "grant"):
+        request = ask(engine, prompt(330), new=70)
+        engine.drain()
+        if is_evicted:
+            client, ns, hashes = stored_chain(engine)
+            client.drop(ns, [hashes[9]])
+    assert usage_of(engine, request).granted_tokens == (0 if is_evicted else 320)
+
+
 def test_hung_node_refuses(start: Start, freezable_node: Node) -> None:
     engine = start(freezable_node, stall_timeout=0.25)
     engine.run(prompt(100, 1))

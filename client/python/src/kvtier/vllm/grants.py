@@ -18,9 +18,9 @@ from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import NotFoundError
-from kvtier.types import Grant
+from kvtier.types import Grant, Mode, Tier
 from kvtier.vllm import usage
-from kvtier.vllm.layout import Group
+from kvtier.vllm.layout import Group, parts_of
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.saves import RequestSaveState
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 _MAX_QUEUED = 1024  # calls that wait for the node
 _MAX_RECEIPTS = 16_384  # of ended requests, which the middleware may still ask for
 _NO_STATE = "neither the node nor the engine has the sliding window or recurrent state at the grant's end"
+_EVICTED = "the node has evicted a part of the prompt before it decided on the grant"
 
 
 def _refused(reason: str) -> Future[Grant]:
@@ -112,14 +113,21 @@ class Grants:
 
         hashes = state.hashes(0, blocks)
         receipt.tokens = blocks * self._block_tokens
-        cache_salt = state.request.cache_salt
-        receipt.answer = _refused(obstacle) if obstacle else self._call(hashes, lifetime, must_be_stored, cache_salt)
+        if obstacle:
+            receipt.answer = _refused(obstacle)
+        else:
+            receipt.answer = self._call(hashes, lifetime, must_be_stored, state.request.cache_salt, state.early_pages)
         state.granted_blocks, state.grant = blocks, receipt.answer
         state.owed_states = {group.index for group in self._groups if group.recurrent and must_be_stored < blocks}
         self._deliveries[state] = _Delivery(receipt, receipt.answer, hashes, state.salt, time.monotonic())
 
     def _call(
-        self, hashes: list[bytes], lifetime: float, must_be_stored: int = 0, cache_salt: str | None = None
+        self,
+        hashes: list[bytes],
+        lifetime: float,
+        must_be_stored: int = 0,
+        cache_salt: str | None = None,
+        early_pages: Sequence[tuple[int, int]] = (),
     ) -> Future[Grant]:
         if not self._queue_slots.acquire(blocking=False):
             return _refused(f"{_MAX_QUEUED} calls are already waiting for the node")
@@ -134,6 +142,9 @@ class Grants:
                 if grant.lifetime and grant.stored_blocks < must_be_stored:
                     client.grant(ns, hashes, 0)
                     raise NotFoundError(_NO_STATE)
+                if grant.lifetime and self._has_lost_pages(hashes, early_pages):
+                    client.grant(ns, hashes, 0)
+                    raise NotFoundError(_EVICTED)
             except Exception as e:
                 log_failure("granting a lifetime", e)
                 return Grant(0, str(e), 0)
@@ -144,6 +155,25 @@ class Grants:
             return grant
 
         return self._thread.submit(run)
+
+    def _has_lost_pages(self, hashes: list[bytes], early_pages: Sequence[tuple[int, int]]) -> bool:
+        """Return whether the node lacks one of `RequestSaveState.early_pages` that a hit of hashes reads.
+
+        Saves do not wait for the decision, because they hold GPU blocks. So they can overtake a call that is queued.
+        Nothing protects their pages until it arrives, and the engine does not offer them again.
+        """
+        for group in self._groups:
+            needed = range(len(hashes) - group.last_blocks if group.last_blocks else 0, len(hashes))
+            saved = [block for index, block in early_pages if index == group.index and block in needed]
+            if not saved:
+                continue
+
+            assert self._link.layout is not None
+            parts = parts_of(self._link.layout, [group.index])
+            found = self._link.client.lookup(self._link.namespace(), hashes, parts, mode=Mode.SET, counted=False)
+            if any(found.tiers[block] in (Tier.NONE, Tier.REMOTE) for block in saved):
+                return True
+        return False
 
     def poll(self) -> None:
         """Apply the node's answers and the progress of saves."""

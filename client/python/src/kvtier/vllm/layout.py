@@ -14,7 +14,7 @@ import dataclasses
 import functools
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -235,6 +235,12 @@ def _reshard_obstacle(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig, g
         "the model has layers other than full attention or MLA": not is_plain,
     }
     return next((reason for reason, applies in obstacles.items() if applies), "")
+
+
+def parts_of(layout: Layout, groups: Iterable[int]) -> int:
+    """Return the mask of the parts of all ranks for the groups with the given indexes; see `Shard.name`."""
+    prefixes = tuple(f"group{index}." for index in groups)
+    return sum(1 << i for i, part in enumerate(layout.parts) if part.name.startswith(prefixes))
 
 
 def _add_parts(
