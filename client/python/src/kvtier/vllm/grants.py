@@ -163,7 +163,8 @@ class Grants:
         Nothing protects their pages until it arrives, and the engine does not offer them again.
         """
         for group in self._groups:
-            needed = range(len(hashes) - group.last_blocks if group.last_blocks else 0, len(hashes))
+            first_needed = len(hashes) - group.last_blocks if group.last_blocks else 0
+            needed = range(first_needed, len(hashes))
             saved = [block for index, block in early_pages if index == group.index and block in needed]
             if not saved:
                 continue
@@ -171,6 +172,7 @@ class Grants:
             assert self._link.layout is not None
             parts = parts_of(self._link.layout, [group.index])
             found = self._link.client.lookup(self._link.namespace(), hashes, parts, mode=Mode.SET, counted=False)
+            # A peer's copy does not count, because a grant protects only the pages on this node.
             if any(found.tiers[block] in (Tier.NONE, Tier.REMOTE) for block in saved):
                 return True
         return False
