@@ -67,9 +67,16 @@ func SkipIfShort(t testing.TB) {
 // short-lived garbage. The long run keeps all threads, to find the bugs that need them.
 func TuneForFakeTime() {
 	flag.Parse()
-	if testing.Short() {
-		runtime.GOMAXPROCS(1)
-		debug.SetGCPercent(300)
+	if !testing.Short() {
+		return
+	}
+	runtime.GOMAXPROCS(1)
+	debug.SetGCPercent(300)
+
+	// A test in fake time never leaves the thread idle, so parallel tests only take turns on it. They multiply the
+	// heap and evict each other's data from the CPU's caches.
+	if err := flag.Set("test.parallel", "1"); err != nil {
+		panic(err)
 	}
 }
 

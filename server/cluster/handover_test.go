@@ -217,6 +217,7 @@ func TestNeverVotingNodes(t *testing.T) {
 }
 
 func TestScheduledRemovalOutlivesTheLeader(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
 		const delay = time.Minute

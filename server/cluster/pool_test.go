@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -63,6 +64,7 @@ func (tc *testCluster) storedPrompts(from, to int) (count int) {
 func (node *testNode) spilledBytes() int64 { return node.Cluster.PoolMetrics().SpilledBytes }
 
 func TestIdleNodesAddCapacity(t *testing.T) {
+	testutil.SkipIfShort(t)
 	withEachLastTier(t, 3, func(t *testing.T, tc *testCluster) {
 		busy := tc.Nodes[0]
 		writePrompts(0, 64, busy)
@@ -131,6 +133,7 @@ func TestBlocksSpillWithTheirPriority(t *testing.T) {
 
 // Both holders of mirrored blocks fill up. Each block still ends up on two nodes.
 func TestMirroredBlocksKeepTwoHolders(t *testing.T) {
+	testutil.SkipIfShort(t)
 	withEachLastTier(t, 4, func(t *testing.T, tc *testCluster) {
 		writeWithSettings(0, 48, tier.MirrorSettings(chain(0, 0, 1))[0], tc.Nodes[0], tc.Nodes[1])
 		holders := map[paging.BlockHash]int{}

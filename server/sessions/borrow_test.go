@@ -67,6 +67,7 @@ func TestSessionsAdoptBorrowedBlocks(t *testing.T) {
 
 // A session's owner gets its blocks although their holder is cut off when they are appended.
 func TestSessionOutlastsAFailedRead(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	hashes := chain(chainA, 0, 20)
 	for name, test := range map[string]struct {

@@ -265,6 +265,7 @@ func TestDrainWithUnreadableDisk(t *testing.T) {
 
 // Beside a node without disks, a drain puts what it can on the other disk, and the rest in that node's RAM.
 func TestDrainPrefersTargetsWithDisks(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	const sessionChain, grantedChain, plainChain, blocks = 1, 2, 3, 200
 	for name, test := range map[string]struct {

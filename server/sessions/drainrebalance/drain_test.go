@@ -14,6 +14,7 @@ import (
 
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -455,6 +456,7 @@ func TestDeadlineDuringEvacuation(t *testing.T) {
 
 // A peer that has taken blocks leaves too late for them to move again. That fails the drain only if no peer remains.
 func TestTargetLeavesShortlyBeforeTheDeadline(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	options := &kvtierv1.PlanOptions{NodeBytesPerSecond: 25 * pageBytes, DeadlineMs: 20_000}
 	for name, test := range map[string]struct {

@@ -163,6 +163,7 @@ func TestDrainFailsWithUnplacedGrants(t *testing.T) {
 // A busy node confirms its grants for the last time at the deadline. If it is the leader, its successor ends the drain
 // well after that.
 func TestBriefRefusalOfGrantsDoesNotFailADrain(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	for _, isLeader := range []bool{false, true} {
 		withGrants(t, 4, 0, func(t *testing.T, drained *testNode, peers []*testNode) {
@@ -223,6 +224,7 @@ func TestOnlyHitsRenewAMovedGrant(t *testing.T) {
 }
 
 func TestGrantsOfALostNodeAreCountedOnce(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	for name, test := range map[string]struct {
 		event        func(holder, peer *testNode)

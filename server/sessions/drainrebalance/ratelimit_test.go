@@ -119,6 +119,7 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 
 // The per-node limit also applies to a target of two drains.
 func TestTwoDrainsToOneNode(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		target := tc.Leader()
@@ -145,6 +146,7 @@ func TestTwoDrainsToOneNode(t *testing.T) {
 
 // The node's bandwidth limit covers manual migrations and a drain together.
 func TestNodeBandwidthLimitIsShared(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		const limit = 100 << 10
