@@ -19,7 +19,8 @@ from launcher import Node, Nodes
 import kvtier
 
 # Forks while another thread holds the client's locks. In the child, every inherited object must raise
-# ForkedError instead of hanging, and a new client must work. The parent must be unaffected.
+# ForkedError instead of hanging. The parent must be unaffected. The child opens no client, because gRPC does
+# not reset its poller in the child if a thread was waiting for a stream at the fork.
 FORKING_CHILD = """
 import os, sys, threading, time, weakref, kvtier
 sys.path.insert(0, {tests!r})
@@ -72,9 +73,6 @@ if pid == 0:
     assert call() is not None, "gRPC's finalizer takes a lock that a thread of the parent may have held"
     del lease, page, other
     client.close()
-    with kvtier.Client({socket!r}, stall_timeout=30, dial_timeout=30) as own:
-        if own.fetch(own.register(LAYOUT), chain(310, 4)).usable_blocks != 4:
-            os._exit(5)
     sys.exit(0)  # exercises normal interpreter shutdown in the child
 _, status = os.waitpid(pid, 0)
 assert status == 0, status
@@ -116,20 +114,51 @@ def test_exit_with_a_live_view_is_quiet(shared_node: Node) -> None:
 
 def report_usable_blocks(socket: str, queue: multiprocessing.Queue) -> None:
     with kvtier.Client(socket, stall_timeout=30, dial_timeout=30) as client:
-        queue.put(client.lookup(client.register(LAYOUT), chain(310, 4)).usable_blocks)
+        queue.put(client.fetch(client.register(LAYOUT), chain(310, 4)).usable_blocks)
 
 
 @pytest.mark.parametrize("method", ["spawn", "fork"])
 def test_multiprocessing(shared_node: Node, method: str) -> None:
     with local_client(shared_node) as client:
         write(client, client.register(LAYOUT), chain(310, 4))
-        context = multiprocessing.get_context(method)
-        queue = context.Queue()
-        process = context.Process(target=report_usable_blocks, args=(shared_node.socket, queue))
-        process.start()
-        assert queue.get(timeout=120) == 4
-        process.join(60)
-        assert process.exitcode == 0
+
+    context = multiprocessing.get_context(method)
+    queue = context.Queue()
+    process = context.Process(target=report_usable_blocks, args=(shared_node.socket, queue))
+    process.start()
+    assert queue.get(timeout=120) == 4
+    process.join(60)
+    assert process.exitcode == 0
+
+
+# gRPC has one thread called "lifeguard" from its initialization to its shutdown.
+CLOSING_CHILD = """
+import contextlib, pathlib
+from conftest import eventually
+def lifeguards():
+    found = set()
+    for thread in pathlib.Path("/proc/self/task").iterdir():
+        with contextlib.suppress(OSError):  # the thread has ended
+            if (thread / "comm").read_text().strip() == "lifeguard":
+                found.add(thread.name)
+    return found
+seen = set()
+for _ in range(20):
+    with kvtier.Client(SOCKET, **PATIENT):
+        eventually("gRPC to start", lifeguards)
+        seen |= lifeguards()
+"""
+
+
+def test_close_starts_no_shutdown_that_a_fork_could_interrupt(shared_node: Node) -> None:
+    with start_script(shared_node, CLOSING_CHILD + "assert len(seen) == 1, seen") as child:
+        assert child.wait(120) == 0
+
+
+def test_grpc_shuts_down_without_fork_handlers(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")
+    with start_script(shared_node, CLOSING_CHILD + "eventually('gRPC to stop', lambda: not lifeguards())") as child:
+        assert child.wait(120) == 0
 
 
 def test_exit_without_close(shared_node: Node) -> None:

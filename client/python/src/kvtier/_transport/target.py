@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import socket as sockets
 import stat
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import grpc
 
+from kvtier._util import fork
 from kvtier.errors import DeniedError, InvalidError, UnavailableError
 from kvtier.types import MAX_MESSAGE_BYTES, PREVIOUS_PROTOCOL_VERSION, PROTOCOL_VERSION
 
@@ -35,6 +37,19 @@ _OPTIONS = [
 
 
 Metadata = tuple[tuple[str, str | bytes], ...] | None
+
+
+@functools.cache
+def _keep_grpc_initialized() -> None:
+    """Open a channel that is never used or closed.
+
+    gRPC shuts down in the background after its last channel has closed. A fork during that shutdown can hang
+    the parent or the child.
+    """
+    # Without its fork handlers, gRPC works in a child only if it has shut down in the parent.
+    has_fork_handlers = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() not in ("0", "f", "false", "n", "no")
+    if has_fork_handlers:
+        fork.keep_after_fork(grpc.insecure_channel("unix:/dev/null", _OPTIONS))
 
 
 def default_socket() -> str:
@@ -152,6 +167,8 @@ class Target:
 
     def channel(self) -> grpc.Channel:
         """Create a gRPC channel. It connects on first use."""
+        _keep_grpc_initialized()
+
         # The node refuses the calls of a client with which it has no version in common.
         agent = f"kvtier/{release_name(PREVIOUS_PROTOCOL_VERSION)}-{release_name(PROTOCOL_VERSION)}"
         options = [*_OPTIONS, ("grpc.primary_user_agent", agent)]
