@@ -51,6 +51,8 @@ SGLANG_SETUPS = (
     ("2 engines, default", "kvtier", ("two-engines",)),
 )
 SCORED_MODELS = ("dense", "windowed", "recurrent")
+# These scenarios get no verdict, because they did not run against the best configuration of a peer.
+WITHDRAWN = {"vLLM": ("windowed", "recurrent"), "SGLang": ("two-engines", "two-engines-disk")}
 
 VLLM_MODES = {
     "none": "No connector",
@@ -192,6 +194,8 @@ def scoreboard(r: Results) -> list[Score]:
     ):
         for setup, system, scenarios in setups:
             for model, scenario in zip(SCORED_MODELS, scenarios, strict=False):
+                if scenario in WITHDRAWN[engine]:
+                    continue
                 if scored := score_scenario(result, scenario, system, key):
                     peer, ratios = scored
                     build = result["cases"][f"{scenario}/{system}"]["runs"][0]["conditions"]["kvtier"]
@@ -301,6 +305,7 @@ def verdicts_table(r: Results, scenarios: Iterable[str]) -> str:
     rows = [
         row(scenario, system, baseline)
         for scenario in scenarios
+        if scenario not in WITHDRAWN["vLLM"]
         for system, baseline in itertools.permutations(cases.THREE_SERVER_SYSTEMS[scenario], 2)
         if system.startswith("kvtier") and not baseline.startswith("kvtier")
     ]
@@ -358,6 +363,8 @@ def sglang_prefill_table(r: Results) -> str:
 
 def sglang_verdicts_table(r: Results) -> str:
     def cell(scenario: str, system: str) -> str:
+        if scenario in WITHDRAWN["SGLang"]:
+            return "withdrawn"
         ours, theirs = (r.sglang_counts(scenario, each, "prefill_pages") for each in (system, "write_back"))
         ratios = divide_by_window(ours, theirs)
         return f"{format_runs(ratios)} {format_verdict(ratios)}".strip()
@@ -627,7 +634,11 @@ def plot_scoreboard(r: Results) -> Figure:
     axes.minorticks_off()
     axes.axvline(1, color="black", linewidth=1)
     figure.suptitle("kvtier's prefill over the best peer's, at equal bytes of pages (lower is better)")
-    figure.supxlabel("Token counts, not time; no GPU. Median and range of three parts of an agent trace.", fontsize=10)
+    caption = (
+        "Token counts, not time; no GPU. Median and range of three parts of an agent trace.\n"
+        "SGLang ran one request at a time; kvtier 0.4 loses its hits there when requests queue."
+    )
+    figure.supxlabel(caption, fontsize=10)
     return figure
 
 
