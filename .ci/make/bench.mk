@@ -31,7 +31,7 @@ bench-vllm: build $(ENGINES)/ready ## Compare kvtier with vLLM's own offloading 
 
 # PYTHONHASHSEED gives all engines the same block hashes. Further threads would only spin.
 BENCH_CLUSTER = PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEVEL=ERROR DO_NOT_TRACK=1 \
-	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests:$(ENGINES)/lmcache:$(MOONCAKE) \
+	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests/support:$(ENGINES)/lmcache:$(MOONCAKE) \
 	$(ENGINE_PYTHON) -m cluster
 
 bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about two hours)
@@ -41,7 +41,7 @@ bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes
 	$(BENCH_CLUSTER) --check
 
 bench-sglang: build $(ENGINES)/ready ## Compare SGLang's prefill with kvtier and with HiCache (about half an hour)
-	OMP_NUM_THREADS=1 GOMAXPROCS=1 PYTHONPATH=bench/scripts:client/python/src:client/python/tests:$(ENGINES)/sglang \
+	OMP_NUM_THREADS=1 GOMAXPROCS=1 PYTHONPATH=bench/scripts:client/python/src:client/python/tests/support:$(ENGINES)/sglang \
 		$(ENGINE_PYTHON) -m hicache --json $(RESULTS)/sglang.json $(BENCHFLAGS)
 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json

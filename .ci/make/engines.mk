@@ -35,17 +35,20 @@ tests-sessions     := engine_vllm_sessions.py
 tests-events       := engine_vllm_events.py
 tests-llmd         := engine_llmd.py
 
+# Returns the paths of the test files $1. A name that matches no file is kept, so that pytest rejects it.
+engine-tests = $(foreach name,$1,$(or $(wildcard client/python/tests/engines/*/$(name)),$(name)))
+
 # Cached bytecode halves an engine's startup time.
 ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
 
 test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
-		$(PYTESTFLAGS) $(addprefix client/python/tests/,$(tests-$*))
+		$(PYTESTFLAGS) $(call engine-tests,$(tests-$*))
 
 # This runs SGLang's CUDA platform, which cannot share a process with the CPU platform of test-engine-sglang.
 test-engine-sglang-saves: build $(ENGINES)/ready ## Test the linker's repeated saves and its setting exclusive, with real ranks
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 $(PYTESTFLAGS) \
-		client/python/tests/engine_sglang_saves.py
+		client/python/tests/engines/sglang/engine_sglang_saves.py
 
 test-engine-run: wheel
 test-engine-events: $(ENGINES)/llmd
@@ -67,14 +70,14 @@ WHEEL_ENV := VLLM_TARGET_DEVICE=cpu CUDA_VISIBLE_DEVICES= TRITON_INTERPRET=1 $(W
 
 # These test the official wheel in the environment $1, and print its version.
 wheel-pytest = $(WHEEL_ENV) $1/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
-test-wheel-in = $(wheel-pytest) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py \
+test-wheel-in = $(wheel-pytest) $(call engine-tests,$(tests-scheduling) engine_vllm_tier.py \
 	engine_vllm_stalls.py) && \
-	$(wheel-pytest) client/python/tests/engine_vllm_triton.py
+	$(wheel-pytest) client/python/tests/engines/vllm/engine_vllm_triton.py
 vllm-version-in = $1/bin/python -c 'import importlib.metadata as m; print(m.version("vllm"))'
 
 test-engine-pinned: build $(CUDA_STUB) $(PINNED)/ready ## Test the vLLM adapters with the newest supported release
 	$(call test-wheel-in,$(PINNED))
-	$(call wheel-pytest,$(PINNED)) client/python/tests/engine_vllm_hybrid_model.py
+	$(call wheel-pytest,$(PINNED)) client/python/tests/engines/vllm/engine_vllm_hybrid_model.py
 
 test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest release, if it is not the pinned one
 	$(call install-vllm,$(LATEST),--upgrade-package vllm vllm)
@@ -82,7 +85,7 @@ test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest
 		else $(call test-wheel-in,$(LATEST)); fi
 
 test-vllm-releases: build $(PINNED)/ready ## Check each supported vLLM release's page formats and scheduler
-	$(call wheel-pytest,$(PINNED)) client/python/tests/engine_vllm_releases.py
+	$(call wheel-pytest,$(PINNED)) client/python/tests/engines/vllm/engine_vllm_releases.py
 
 # One seed, or a range. Each takes about two seconds. "make simulate" shares this default, and needs 30 seeds to check
 # that every operation has succeeded.
@@ -90,26 +93,26 @@ SEEDS ?= 0-29
 
 test-engine-traffic: build $(PINNED)/ready ## Test vLLM's stalls, shared loads, windows, status and batching, and random traffic from SEEDS
 	KVTIER_SEEDS=$(SEEDS) $(call wheel-pytest,$(PINNED)) -rfx \
-		$(addprefix client/python/tests/engine_vllm_,stalls.py shared_loads.py windows.py status.py batching.py random.py)
+		$(addprefix client/python/tests/engines/vllm/engine_vllm_,stalls.py shared_loads.py windows.py status.py batching.py random.py)
 
 test-capacity: build $(PINNED)/ready ## Compare trace record and capacity with the prefill of vLLM's schedulers on three nodes
-	$(call wheel-pytest,$(PINNED)) client/python/tests/engine_vllm_capacity.py
+	$(call wheel-pytest,$(PINNED)) client/python/tests/engines/vllm/engine_vllm_capacity.py
 
 # These run the CUDA build of PyTorch on a recording CUDA runtime, which must be loaded first.
 test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, and their waits for the device
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
-		client/python/tests/engine_vllm_copy_budgets.py
+		client/python/tests/engines/vllm/engine_vllm_copy_budgets.py
 	$(WHEEL_ENV) CUDA_VISIBLE_DEVICES=0,1,2,3,4,5,6,7 $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
-		$(addprefix client/python/tests/engine_vllm_,traffic_budgets.py budgets.py waits.py)
+		$(addprefix client/python/tests/engines/vllm/engine_vllm_,traffic_budgets.py budgets.py waits.py)
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
-		client/python/tests/engine_sglang_budgets.py
+		client/python/tests/engines/sglang/engine_sglang_budgets.py
 
 # The replays with nodes of 1 GiB take several minutes, and so do the costs of all models' saves and their
 # checks. .ci/run leaves them out, except for DeepSeek-V4's costs.
 # Of SGLang's recipes, which need a process for each rank, it runs two.
 test-shapes: build $(PINNED)/ready $(ENGINES)/ready ## Test public models and SGLang's recipes at their real size, and the hits of recurrent hybrids
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
-		client/python/tests/engine_vllm_shapes.py
-	$(call wheel-pytest,$(PINNED)) $(addprefix client/python/tests/engine_vllm_,hybrid.py hybrid_prefill.py)
+		client/python/tests/engines/vllm/engine_vllm_shapes.py
+	$(call wheel-pytest,$(PINNED)) $(addprefix client/python/tests/engines/vllm/engine_vllm_,hybrid.py hybrid_prefill.py)
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
-		client/python/tests/engine_sglang_recipes.py
+		client/python/tests/engines/sglang/engine_sglang_recipes.py

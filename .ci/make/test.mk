@@ -105,9 +105,9 @@ test-wheel: wheel
 	$(PYTHON) -m venv $(WHEEL_TEST)
 	$(WHEEL_TEST)/$(PIP_INSTALL) ./client/python
 	$(WHEEL_TEST)/bin/python -m kvtier.check --socket /nonexistent.sock | grep 'kvtier serve' >/dev/null
-	$(WHEEL_TEST)/bin/python client/python/tests/wheel.py bin/kvtier
+	$(WHEEL_TEST)/bin/python client/python/tests/support/installed_wheel.py bin/kvtier
 	$(WHEEL_TEST)/$(PIP_INSTALL) --force-reinstall --no-deps bin/wheel/*.whl
-	$(WHEEL_TEST)/bin/python client/python/tests/wheel.py $(WHEEL_TEST)/bin/kvtier
+	$(WHEEL_TEST)/bin/python client/python/tests/support/installed_wheel.py $(WHEEL_TEST)/bin/kvtier
 	$(WHEEL_TEST)/bin/kvtier run --ram 256MiB --nvme 0 -- $(WHEEL_TEST)/bin/python -m kvtier.check
 	grep -q google.golang.org/grpc $(WHEEL_TEST)/lib/*/site-packages/kvtier-*/licenses/THIRD_PARTY_NOTICES
 

@@ -16,7 +16,7 @@ from typing import Any
 import hypothesis
 import numpy as np
 import pytest
-from launcher import Node, Nodes
+from launcher import SUPPORT, Node, Nodes
 
 import kvtier
 from kvtier._transport.connection import Connection
@@ -26,6 +26,10 @@ from kvtier.v1 import pages_pb2
 # The test models are tiny. Extra threads only add synchronization, which makes them ten times
 # slower on a busy machine.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+# Child processes import this file and the support code, and so do engines whose configuration names a test's module.
+_paths = os.environ.get("PYTHONPATH"), str(SUPPORT), str(SUPPORT.parent)
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _paths))
 
 # By default, Hypothesis fails a test whose examples run slowly.
 hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])

@@ -1,4 +1,4 @@
-"""Smoke test of the installed wheel against a real node. Usage: python wheel.py KVTIER_BINARY"""
+"""Smoke test of the installed wheel against a real node. Usage: python installed_wheel.py KVTIER_BINARY"""
 
 from __future__ import annotations
 

@@ -135,14 +135,12 @@ def test_four_thousand_tokens(client: kvtier.Client) -> None:
 
 def test_prefix_is_shared_between_processes(node: Node, client: kvtier.Client) -> None:
     import subprocess
-    from pathlib import Path
 
     model = models.make("gqa", seed=7)
     prefixes = PrefixCache(client, model, block_tokens=BLOCK)
     ids = models.prompt(100, seed=6000)
     out = prefixes.generate(ids, **models.options())
     script = f"""
-import sys; sys.path.insert(0, {str(Path(__file__).parent)!r})
 import engine_models as models, kvtier
 from kvtier.transformers import PrefixCache
 with kvtier.Client({node.socket!r}, stall_timeout=20, staging_bytes=1 << 20) as client:

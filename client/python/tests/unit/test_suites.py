@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 from conftest import eventually
+from launcher import ROOT
 
-CI = Path(__file__).parents[3] / ".ci"
+CI = ROOT / ".ci"
 TESTS = "client/python/tests"
 
 FILES = {

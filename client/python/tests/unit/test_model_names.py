@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from conftest import LAYOUT, chain, eventually, local_client, token_counts, write
-from launcher import BINARY, Node, Nodes
+from launcher import BINARY, SUPPORT, Node, Nodes
 
 import kvtier
 from kvtier._integration.checkpoint import model_aliases, model_name
@@ -89,9 +89,7 @@ def test_purge_covers_models_that_are_only_in_the_bucket(nodes: Nodes, tmp_path:
 
 def test_adapters_use_the_served_name() -> None:
     calls = [f"vllm_connector {PATH}", f"lmcache {PATH} {PATH}#m"]
-    output = subprocess.check_output(
-        [sys.executable, Path(__file__).with_name("layouts_child.py"), *calls], timeout=120
-    )
+    output = subprocess.check_output([sys.executable, SUPPORT / "layouts_child.py", *calls], timeout=120)
     layouts = json.loads(output)
     assert [(layouts[call]["model"], layouts[call]["aliases"][0]) for call in calls] == [(f"{PATH}#m", PATH)] * 2
 

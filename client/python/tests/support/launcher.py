@@ -1,4 +1,4 @@
-"""Starts the nodes of all tests. It needs only the standard library, because wheel.py runs without pytest."""
+"""Starts the nodes of all tests. It needs only the standard library, because installed_wheel.py has no pytest."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
+SUPPORT = Path(__file__).resolve().parent
 BINARY = Path(os.environ.get("KVTIER_BIN", ROOT / "bin" / "kvtier"))
 
 

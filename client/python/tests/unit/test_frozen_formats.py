@@ -15,7 +15,7 @@ from pathlib import Path
 import blake3
 import pytest
 from conftest import local_client
-from launcher import Node
+from launcher import SUPPORT, Node
 from layouts_child import COMMIT
 
 import kvtier
@@ -47,7 +47,7 @@ def namespace_ids(node: Node, directory: Path, calls: Iterable[str]) -> list[str
     """Return the ID of the layout that each call of layouts_child.py builds."""
     env = {**os.environ, "PYTHONPATH": str(Path(kvtier.__file__).parents[1])}
     env.pop("PYTHONHASHSEED", None)
-    child = Path(__file__).with_name("layouts_child.py")
+    child = SUPPORT / "layouts_child.py"
     layouts = json.loads(subprocess.check_output([sys.executable, child, *calls], cwd=directory, env=env))
     for fields in layouts.values():
         fields["parts"] = tuple(kvtier.Part(**part | {"ranks": tuple(part["ranks"])}) for part in fields["parts"])

@@ -22,7 +22,7 @@ import safetensors.torch
 import sglang_writer
 import torch
 from conftest import eventually, local_client
-from launcher import ROOT, Node
+from launcher import ROOT, SUPPORT, Node
 from servers import (
     BLOCK_TOKENS,
     CACHED_TOKENS,
@@ -49,7 +49,7 @@ class SGLang(HTTPServer):
     health_path = "/v1/loads"
 
     def __init__(self, directory: Path, flags: list[str]) -> None:
-        program = [sys.executable, str(Path(__file__).with_name("sglang_cpu.py"))]
+        program = [sys.executable, str(SUPPORT / "sglang_cpu.py")]
         names = ["--model-path", MODEL, "--served-model-name", SERVED_NAME, "--admin-api-key", ADMIN_KEY]
         sglang_writer.install(directory / "site")
         env = os.environ | {"PYTHONPATH": os.pathsep.join([str(directory / "site"), os.environ.get("PYTHONPATH", "")])}

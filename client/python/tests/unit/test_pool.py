@@ -24,7 +24,7 @@ from conftest import (
     remote_client,
     write,
 )
-from launcher import BINARY, ROOT, Node, Nodes
+from launcher import BINARY, ROOT, SUPPORT, Node, Nodes
 
 import kvtier
 from kvtier import Tier
@@ -278,7 +278,7 @@ def stub_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_several_cuda_devices(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_STUB_DEVICES", "3")
     node = nodes(hbm="32MiB", device="all")
-    child = [sys.executable, Path(__file__).with_name("ranks_child.py"), node.socket, "3"]
+    child = [sys.executable, SUPPORT / "ranks_child.py", node.socket, "3"]
     result = subprocess.run(child, capture_output=True, text=True, timeout=120)
     assert result.returncode == 0, result.stderr
     assert result.stdout.splitlines() == [f"Stub GPU {rank}" for rank in range(3)]
@@ -316,7 +316,7 @@ def test_cuda_pool(
 
     with local_client(node, device_pool=True) as no_driver:
         check_works_without_pool(no_driver, "Stub GPU 0, which this process cannot use", caplog)
-    child = [sys.executable, Path(__file__).with_name("gpu_child.py"), node.socket, token]
+    child = [sys.executable, SUPPORT / "gpu_child.py", node.socket, token]
     monkeypatch.setenv("CUDA_STUB_CPU", "1")  # numpy stands in for kernels
     result = subprocess.run(child, capture_output=True, text=True, timeout=120)
     assert result.returncode == 0, result.stderr
@@ -333,6 +333,6 @@ def test_recalled_memory_is_unmapped(nodes: Nodes, tmp_path: Path, request: pyte
     config.write_text("tenants:\n" + "".join(f"  - {{name: {t[0]}, tokens: [{{secret: {t}}}]}}\n" for t in tokens))
     node = nodes(ram="32MiB", hbm="32MiB", device=device, config=str(config), metrics_listen="127.0.0.1:0")
 
-    child = [sys.executable, Path(__file__).with_name("shares_child.py"), node.socket, node.metrics, *tokens]
+    child = [sys.executable, SUPPORT / "shares_child.py", node.socket, node.metrics, *tokens]
     result = subprocess.run(child, capture_output=True, text=True, timeout=180)
     assert result.returncode == 0, result.stderr

@@ -23,7 +23,6 @@ import kvtier
 # not reset its poller in the child if a thread was waiting for a stream at the fork.
 FORKING_CHILD = """
 import os, sys, threading, time, weakref, kvtier
-sys.path.insert(0, {tests!r})
 from conftest import LAYOUT, chain
 client = kvtier.Client({socket!r}, stall_timeout=30, dial_timeout=30)
 ns = client.register(LAYOUT)
@@ -90,14 +89,13 @@ lease.release()
 def test_fork(shared_node: Node) -> None:
     with local_client(shared_node) as client:
         write(client, client.register(LAYOUT), chain(310, 4))
-    script = FORKING_CHILD.format(tests=str(Path(__file__).parent), socket=shared_node.socket)
+    script = FORKING_CHILD.format(socket=shared_node.socket)
     subprocess.run([sys.executable, "-W", "error::ResourceWarning", "-c", script], check=True, timeout=120)
 
 
 # Exits while an array made from a lease still exists.
 EXITING_CHILD = """
 import os, sys, kvtier
-sys.path.insert(0, {tests!r})
 from conftest import LAYOUT, chain, write
 client = kvtier.Client({socket!r}, stall_timeout=30, dial_timeout=30)
 ns = client.register(LAYOUT)
@@ -107,7 +105,7 @@ os.page = client.fetch(ns, chain(311, 1)).page(0)  # collected after the package
 
 
 def test_exit_with_a_live_view_is_quiet(shared_node: Node) -> None:
-    script = EXITING_CHILD.format(tests=str(Path(__file__).parent), socket=shared_node.socket)
+    script = EXITING_CHILD.format(socket=shared_node.socket)
     result = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True, timeout=120)
     assert "Exception ignored" not in result.stderr
 
@@ -176,7 +174,7 @@ def test_killed_process_leaves_no_lease(nodes: Nodes) -> None:
         ns = client.register(LAYOUT)
         write(client, ns, chain(310, 4))
         script = (
-            f"import sys, os, signal; sys.path.insert(0, {str(Path(__file__).parent)!r}); import kvtier\n"
+            f"import os, signal, kvtier\n"
             "from conftest import LAYOUT, chain\n"
             f"c = kvtier.Client({node.socket!r}, stall_timeout=30, dial_timeout=30)\n"
             "l = c.fetch(c.register(LAYOUT), chain(310, 4)); p = l.page(0); print(l.id, flush=True)\n"
@@ -203,7 +201,7 @@ def node(nodes: Nodes) -> Node:
 
 def start_script(node: Node, script: str) -> subprocess.Popen[str]:
     preamble = (
-        f"import os, sys, kvtier\nsys.path.insert(0, {str(Path(__file__).parent)!r})\n"
+        f"import os, sys, kvtier\n"
         f"from conftest import LAYOUT, chain, write\nSOCKET, ADDRESS = {node.socket!r}, {node.address!r}\n"
         "PATIENT = dict(stall_timeout=30, dial_timeout=30, call_timeout=60)\n"
     )

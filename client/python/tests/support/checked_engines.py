@@ -46,7 +46,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     with offline_environment(directory, ram="1GiB") as started, pytest.MonkeyPatch.context() as patch:
         patch.setenv(planted_faults.VARIABLE, str(directory / "fault"))
         patch.setenv("TORCHDYNAMO_DISABLE", "1")  # vLLM would take minutes to compile its ranking of tokens
-        patch.setenv("PYTHONPATH", f"{Path(__file__).parent}:{ROOT / 'bench/scripts'}", prepend=os.pathsep)
+        patch.setenv("PYTHONPATH", str(ROOT / "bench/scripts"), prepend=os.pathsep)
         yield started
 
 

@@ -15,7 +15,7 @@ import pytest
 from conftest import eventually
 from engine_sglang_serve import CPU_FLAGS
 from engine_vllm_child import ENVIRONMENT
-from launcher import ROOT
+from launcher import ROOT, SUPPORT
 from servers import BLOCK_TOKENS, CACHED_TOKENS, HTTPServer, new_prompt
 
 from model import save_random_model  # isort: skip  # servers has put it on the path
@@ -99,5 +99,5 @@ def test_sglang(site: Path) -> None:
         return reply["output_ids"], reply["meta_info"]["cached_tokens"]
 
     engine = [sys.executable, "-m", "sglang.launch_server", f"--model-path={site.with_name('model')}", *CPU_FLAGS]
-    settings = {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parent), str(ROOT / "bin/engines/sglang")])}
+    settings = {"PYTHONPATH": os.pathsep.join([str(SUPPORT), str(ROOT / "bin/engines/sglang")])}
     assert check_second_run_hits(site, engine, settings, "/v1/loads", generate) == CACHED_TOKENS

@@ -19,7 +19,7 @@ import yaml
 from conftest import eventually
 from engine_sglang_serve import CPU_FLAGS
 from engine_vllm_child import ENVIRONMENT
-from launcher import BINARY, ROOT, Node, Nodes
+from launcher import BINARY, ROOT, SUPPORT, Node, Nodes
 from servers import BLOCK_TOKENS, CACHED_TOKENS, HTTPServer, new_prompt
 
 from model import save_random_model  # isort: skip  # servers has put it on the path
@@ -152,7 +152,7 @@ def test_sglang(volume: Path, tmp_path: Path, nodes: Nodes) -> None:
 
     # Every process needs the replacements for SGLang's kernels.
     (tmp_path / "sitecustomize.py").write_text("import sglang_cpu\n")
-    paths = volume, tmp_path, Path(__file__).parent, Path(sys.prefix, "sglang")
+    paths = volume, tmp_path, SUPPORT, Path(sys.prefix, "sglang")
     env = image.env | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
     command = [str(BINARY), "run", "--socket", node.socket, "--", image.python, "-m", "sglang.launch_server"]
     command += [f"--model-path={tmp_path / 'model'}", *CPU_FLAGS]

@@ -19,7 +19,7 @@ assert "torch" not in sys.modules, "import recording_cuda before torch"
 
 _directory = tempfile.TemporaryDirectory()  # vLLM opens the library again by its path
 _path = Path(_directory.name, "libcuda.so.1")
-_source = Path(__file__).with_name("testdata") / "recording_cuda.cpp"
+_source = Path(__file__).parents[1] / "testdata/recording_cuda.cpp"
 _headers = [f"-I{Path(directory, 'nvidia/cu13/include')}" for directory in sys.path]
 subprocess.run(
     ["g++", "-std=c++17", "-shared", "-fPIC", *_headers, f"-Wl,-soname,{_path.name}", "-o", _path, _source],

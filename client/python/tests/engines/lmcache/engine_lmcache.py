@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 from conftest import chain, chain_lengths, eventually, token_counts
-from launcher import Node, Nodes
+from launcher import ROOT, Node, Nodes
 from lmcache.integration.vllm.lmcache_mp_connector import _DCP_LAYOUT_NAMESPACE
 from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, ObjectKey, PrefetchTaskSpec
 from lmcache.v1.distributed.config import (
@@ -508,7 +508,7 @@ def test_invalid_config_and_interface_are_rejected(adapter: Any, monkeypatch: py
 
 def test_example(node: Node, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """A second process finds the chunks stored by this one."""
-    examples = Path(__file__).parents[3] / "examples"
+    examples = ROOT / "examples"
     monkeypatch.syspath_prepend(str(examples))
     monkeypatch.setattr(sys, "argv", ["lmcache_prefix.py", "--socket", node.socket])
     import lmcache_prefix
