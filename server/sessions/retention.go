@@ -97,10 +97,11 @@ func (e *env) adoptBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 	}
 }
 
-// retainBlocks adopts local blocks for a session, and applies its retention if it has one.
+// retainBlocks adopts local blocks for a session, and applies its priority if it has one. A TTL alone only limits
+// the session: applied to the blocks, it would let any session end the priority of a shared prefix.
 func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 	e.adoptBlocks(rec, hashes)
-	if r := rec.GetRetention(); r.GetPriority() != 0 || r.GetTtlMs() != 0 {
+	if r := rec.GetRetention(); r.GetPriority() != 0 {
 		e.applyRetention(rec, r, hashes)
 	}
 }

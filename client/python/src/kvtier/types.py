@@ -338,7 +338,7 @@ def to_duration(seconds: float | None) -> duration_pb2.Duration | None:
     if not 0 < seconds < 1e9:
         raise InvalidError(f"duration is {seconds} s, want at least 0 and less than 1e9")
     out = duration_pb2.Duration()
-    out.FromNanoseconds(int(seconds * 1e9))
+    out.FromNanoseconds(max(int(seconds * 1e9), 1))  # 0 would mean a TTL that never ends, or withdraw a grant
     return out
 
 

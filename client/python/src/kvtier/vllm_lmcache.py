@@ -28,6 +28,7 @@ from kvtier.errors import InvalidError
 from kvtier.lmcache import BEGAN_AFTER, MODEL_NAMES, SUPPORTED_VERSIONS
 from kvtier.types import EngineInstance
 from kvtier.vllm import compat, identity, requirements
+from kvtier.vllm.inputs import drop_malformed_params
 from kvtier.vllm.settings import check_placement
 from kvtier.vllm.weights import WeightTracker
 
@@ -76,6 +77,7 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
         self._began_after: weakref.WeakKeyDictionary[Request, int] = weakref.WeakKeyDictionary()
 
     def on_new_request(self, request: Request) -> None:
+        drop_malformed_params(request)
         self._began_after.setdefault(request, self._latest_purge())
         if self._weights.is_identified(request):  # LMCache may start its lookup early
             super().on_new_request(request)

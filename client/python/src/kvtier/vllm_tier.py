@@ -13,7 +13,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole, offloa
 
 from kvtier._integration.compat import run_without_cache
 from kvtier._integration.logs import use_vllm_logger
-from kvtier.vllm import release
+from kvtier.vllm import inputs, release
 from kvtier.vllm.settings import check_placement
 
 if TYPE_CHECKING:
@@ -48,6 +48,10 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
         for tier in tiers:
             if tier.get("type") == _TIER:
                 tier.pop("engine", None)
+
+    def on_new_request(self, request: Request) -> None:
+        inputs.drop_malformed_params(request)
+        super().on_new_request(request)
 
     def get_num_new_matched_tokens(self, request: Request, *args: Any, **kwargs: Any) -> Any:
         for salts in self._salts:

@@ -20,6 +20,7 @@ import kvtier._integration.sessions as tracking
 from kvtier import check
 from kvtier._integration.sessions import SessionParams, SessionRequest, SessionTracker
 from kvtier._transport.target import cluster_tls
+from kvtier.v1 import sessions_pb2
 
 RETENTION = kvtier.Retention(70, 3600.0, refresh_on_hit=True)
 
@@ -102,6 +103,26 @@ def block_priorities(node: Node) -> dict[str, int]:
     args = [str(BINARY), "blocks", "list", "--limit=0", "--socket", node.socket, "-o", "json"]
     listed = json.loads(subprocess.run(args, capture_output=True, text=True, check=True, timeout=30).stdout)
     return {base64.b64decode(block["blockHash"]).hex(): block["priority"] for block in listed["blocks"]}
+
+
+def session_terms(node: Node, session: str) -> tuple[int, float, bool]:
+    """Return a session's priority, its TTL in seconds, and whether it is mirrored."""
+    with local_client(node) as client:
+        info = client._connection().sessions.GetSession(sessions_pb2.GetSessionRequest(session=session)).session
+    return info.retention.priority, info.retention.ttl.seconds, info.HasField("mirror_lag_blocks")
+
+
+@pytest.mark.parametrize("flags", [{}, {"bootstrap": "true", **CLUSTER}], ids=["standalone", "cluster"])
+def test_session_without_a_priority_leaves_that_of_its_blocks(nodes: Nodes, engines, flags: dict[str, str]) -> None:
+    node = nodes(**flags)
+    engine = engines(node)
+    write(engine.client, engine.ns, chain(1, 4), retention=RETENTION)
+    request = engine.request(SessionParams("talk", kvtier.Retention(0, 3600.0)), chain(1, 4))
+    if flags:
+        engine.wait_for_blocks("talk", 4)
+    request.end()
+    eventually("the tracker to drop the session", lambda: not engine.tracker._sessions_in_use)
+    assert set(block_priorities(node).values()) == {70}
 
 
 def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:

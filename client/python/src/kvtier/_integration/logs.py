@@ -1,10 +1,15 @@
-"""Failure reporting for the adapters."""
+"""Failure reporting for the adapters.
+
+An engine's clients choose request IDs, session names and other text that ends up in messages and exceptions. So
+importing this module adds a filter to the package's logger, which keeps each message on one line of bounded length.
+"""
 
 from __future__ import annotations
 
 import logging
 import math
 import time
+import traceback
 
 from kvtier.client import Client
 from kvtier.errors import KvtierError
@@ -13,6 +18,29 @@ log = logging.getLogger("kvtier")
 
 _REPEAT_INTERVAL = 30.0  # seconds between warnings about one operation
 _last_warning: dict[str, float] = {}
+
+_MAX_MESSAGE_LENGTH = 4096  # characters
+
+
+def _one_line(text: str) -> str:
+    """Truncate text, and escape its line breaks, terminal controls and other unprintable characters."""
+    if len(text) > _MAX_MESSAGE_LENGTH:
+        text = f"{text[:_MAX_MESSAGE_LENGTH]}..."
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+
+
+def _escape(record: logging.LogRecord) -> bool:
+    record.msg = _one_line(record.getMessage())
+    record.args = ()
+
+    # Formatters print exc_text in place of the traceback. Its frames show only source code, so they keep their lines.
+    if record.exc_info:
+        parts = [part.strip("\n") for part in traceback.format_exception(*record.exc_info)]
+        record.exc_text = "\n".join(part if part.startswith('  File "') else _one_line(part) for part in parts)
+    return True
+
+
+log.addFilter(_escape)
 
 
 def use_vllm_logger() -> None:

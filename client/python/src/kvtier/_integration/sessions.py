@@ -12,6 +12,7 @@ request field "migrate_here" (default true) allows migrating the session to the 
 from __future__ import annotations
 
 import logging
+import reprlib
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -48,6 +49,7 @@ _MAX_RECOVERIES = 4  # stops two engines with different histories from restartin
 _RECOVERY_WINDOW = 60.0  # seconds without a recovery that reset the count
 _MAX_LOGGED = 64  # distinct errors that are logged as warnings
 _RETAIN_BATCH = 4096  # blocks per Retain call
+_MAX_NAME_LENGTH = 1024  # characters that are kept in memory; the node has a lower limit
 
 _FIELDS = ("session", "priority", "ttl", "migrate_here", "mirror", "store")
 
@@ -74,38 +76,41 @@ class SessionParams:
         if value is None:
             return None
         if not isinstance(value, dict) or not set(value) <= set(_FIELDS):
-            raise InvalidError(f"request field kvtier is {value!r}, want an object with any of {', '.join(_FIELDS)}")
+            raise InvalidError(
+                f"request field kvtier is {reprlib.repr(value)}, want an object with any of {', '.join(_FIELDS)}"
+            )
 
         session = value.get("session", "")
         migrate_here = value.get("migrate_here", True)
         priority = value.get("priority", 0)
         ttl = value.get("ttl", 0)
-        if not isinstance(session, str) or not isinstance(migrate_here, bool):
+        if not _is_session_name(session):
             raise InvalidError(
-                f"request field kvtier is {value!r}, want a string for session and a boolean for migrate_here"
+                f"request field kvtier.session or session_id is {reprlib.repr(session)}, want a short, printable name"
             )
         if type(priority) is not int or not LOW_VALUE <= priority <= 100:
-            raise InvalidError(f"request field kvtier.priority is {priority!r}, want -1 to 100")
-        for flag in ("store", "mirror"):
+            raise InvalidError(f"request field kvtier.priority is {reprlib.repr(priority)}, want -1 to 100")
+        for flag in ("store", "mirror", "migrate_here"):
             if not isinstance(value.get(flag, False), bool):
-                raise InvalidError(f"request field kvtier.{flag} is {value[flag]!r}, want a boolean")
+                raise InvalidError(f"request field kvtier.{flag} is {reprlib.repr(value[flag])}, want a boolean")
         if type(ttl) not in (int, float) or not 0 <= ttl < 1e9:
-            raise InvalidError(f"request field kvtier.ttl is {ttl!r}, want seconds, at least 0 and less than 1e9")
+            raise InvalidError(
+                f"request field kvtier.ttl is {reprlib.repr(ttl)}, want seconds, at least 0 and less than 1e9"
+            )
 
         priority = max(priority, 0)  # a low value is only for the blocks that the request writes
         retention = Retention(priority, float(ttl), refresh_on_hit=ttl > 0) if priority or ttl else None
         return cls(session, retention, migrate_here, value.get("mirror", False)) if session or retention else None
 
 
+def _is_session_name(name: Any) -> bool:
+    """Return whether a name is fit to be kept and sent to the node, which checks the rest."""
+    return isinstance(name, str) and name.isprintable() and len(name) <= _MAX_NAME_LENGTH
+
+
 def may_store(value: Any) -> bool:
     """Return whether a request's "kvtier" field lets it store blocks. A refusal counts even if the rest is invalid."""
     return not (isinstance(value, dict) and value.get("store") is False)
-
-
-def wants_mirror(value: Any, default: bool) -> bool:
-    """Return whether a request's "kvtier" field asks to mirror its session, or default if it does not say."""
-    mirror = value.get("mirror") if isinstance(value, dict) else None
-    return mirror if isinstance(mirror, bool) else default
 
 
 def low_value_retention(value: Any) -> Retention | None:
@@ -280,7 +285,7 @@ class SessionTracker:
                 if not self._closed:
                     self._migrators.submit(self._sync_session, tracked, may_migrate=True)
         except Exception:  # confine the failure to this session
-            log.exception("session %s", tracked.params.session)
+            log.exception("session %r", tracked.params.session)
             with self.lock:
                 tracked.abandoned = True
                 tracked.busy = False
@@ -303,7 +308,7 @@ class SessionTracker:
                 self._append(tracked, hashes, may_migrate)
                 return
             except _TRANSIENT_ERRORS as e:
-                log.debug("session %s: %s", tracked.params.session, e)
+                log.debug("session %r: %s", tracked.params.session, e)
                 return
             except KvtierError as e:
                 if not self._prepare_retry(tracked, e):
@@ -412,7 +417,7 @@ class SessionTracker:
         client = self._client.beside(address)
         if not client.attached:
             log.warning(
-                "cannot reach %s, to which session %s has moved, so its new blocks are not appended; "
+                "cannot reach %s, to which session %r has moved, so its new blocks are not appended; "
                 "check the network, and tls_ca, tls_cert, tls_key and tls_name",
                 address,
                 tracked.params.session,
@@ -458,7 +463,7 @@ class SessionTracker:
             if not quiet:
                 self._logged_errors.add(str(reason))
         level = logging.DEBUG if quiet else logging.WARNING
-        log.log(level, "stopped appending to session %s; its blocks remain cached: %s", tracked.params.session, reason)
+        log.log(level, "stopped appending to session %r; its blocks remain cached: %s", tracked.params.session, reason)
         self._close_handle(tracked)
         tracked.abandoned = True
 
@@ -480,8 +485,10 @@ class SessionTracker:
                     break
                 self._append_with_recovery(tracked, hashes, restart=False, may_migrate=may_migrate)
 
+        # An open session applies the retention itself. A TTL without a priority is only for the session: applied to
+        # the blocks, it would replace the priority that somebody else has given to them.
         retention = tracked.params.retention
-        if tracked.session is None and retention is not None:  # an open session applies the retention itself
+        if tracked.session is None and retention is not None and retention.priority > 0:
             self._retain(hashes, retention)
         self._close_handle(tracked)
 

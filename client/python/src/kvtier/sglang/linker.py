@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
@@ -30,9 +31,11 @@ from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._integration.nans import describe_coverage
 from kvtier._integration.pinning import PinSettings
-from kvtier._integration.sessions import SessionParams, SessionTracker, wants_mirror
+from kvtier._integration.sessions import SessionParams, SessionTracker
 from kvtier._integration.settings import CommonSettings, Options
-from kvtier.sglang import callers, keys, weights
+from kvtier._integration.trust import RequestPolicy, RequestSettings
+from kvtier.errors import InvalidError
+from kvtier.sglang import callers, keys, metrics, weights
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.exclusive import ExclusiveCache
 from kvtier.sglang.hooks import observe
@@ -42,13 +45,14 @@ from kvtier.sglang.release import Release
 from kvtier.sglang.saves import Saves
 from kvtier.sglang.sharing import compare_ranks
 from kvtier.sglang.transfers import Pages, Transfers
-from kvtier.types import BLOCK_HASH_BYTES, Layout, Retention, unpack_hashes
+from kvtier.types import BLOCK_HASH_BYTES, Layout, unpack_hashes
 
 log = logging.getLogger("kvtier")
 
 _PAGE_FORMAT_VERSION = 1  # bump when the arrangement of a page changes
 _LOAD_SECONDS_PER_TOKEN = 0.25 / 1024  # what SGLang's default policy lets a request wait
 _GATE_SHARE = 0.25  # of a load's timeout that its lookup may wait for room; SGLang's limit covers both
+_SESSION_FIELDS = ("priority", "ttl", "mirror")  # of a request's "kvtier" field
 _WRAPPER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinkerWrapper"
 _CACHE = "mem_cache.unified_radix_cache.UnifiedRadixCache"
 
@@ -133,8 +137,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         revision = options.text("revision")
         pinning = PinSettings.parse(options)
         engine_url = options.engine_url()
-        session_ttl = options.number("session_ttl", 3600)
-        self._mirror_sessions = options.choice("mirror_sessions", (False, True))
+        self._policy = RequestPolicy(RequestSettings.parse(options), metrics.count_ignored_field)
         checks_nan = options.choice("check_nan", (True, False))
         is_exclusive = options.choice("exclusive", (False, True))
         options.reject_unknown()
@@ -173,7 +176,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self.publishes_inserted_kv = "mamba" in map(str, pools.names)
         self._transfers = Transfers(link, pools, _among_workers(pinning, server_args, pools))
         self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None
-        self._session_retention = Retention(0, session_ttl, refresh_on_hit=True) if session_ttl else None
+        self._request_params: weakref.WeakKeyDictionary[Any, SessionParams | None] = weakref.WeakKeyDictionary()
         self._purges = PurgeFence(self._client)
         self._saves = Saves(
             self._transfers,
@@ -248,6 +251,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         try:
             chain = callers.load_chain(_keys_of(transfers))
             hashes = keys.hash_keys(chain.keys)
+            session = self._session_of(chain)
             pages = Pages.of(chain, hashes, transfers, self.record_transfer_ready)
             load = self._transfers.load(pages, self._load_timeout(len(chain.keys) - chain.first))
         except Exception as e:
@@ -256,7 +260,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         def record(_: Future[bool]) -> None:
             if not load.cancelled() and load.result():
-                self._record(self._session_of(chain), hashes)
+                self._record(session, hashes)
 
         load.add_done_callback(record)
         return load
@@ -316,16 +320,33 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         permit = self._saves.permit_of(chain) if chain.request is not None else None
         self._exclusive.inserted(cache, node, permit)
 
-    def _session_of(self, chain: callers.Chain) -> SessionParams:
-        mirror = wants_mirror(chain.fields, default=self._mirror_sessions)
-        return SessionParams(chain.session, self._session_retention, mirror=mirror)
+    def _session_of(self, chain: callers.Chain) -> SessionParams | None:
+        """Return the session and retention of a chain's request. Only rank 0 applies them."""
+        if self._sessions is None:
+            return None
+        if chain.request is None:
+            return self._parse_session(chain)
 
-    def _record(self, params: SessionParams, stored: bytes, prompt: bytes = b"") -> None:
-        """Extend a session to the stored chain, and prefetch its prompt, in the background.
+        # Parse each request once, so that an ignored field is counted once.
+        if chain.request not in self._request_params:
+            self._request_params[chain.request] = self._parse_session(chain)
+        return self._request_params[chain.request]
+
+    def _parse_session(self, chain: callers.Chain) -> SessionParams | None:
+        given = chain.fields if isinstance(chain.fields, dict) else {}
+        fields = {name: given[name] for name in _SESSION_FIELDS if name in given}
+        try:
+            return self._policy.session_params(fields, chain.session)
+        except InvalidError as e:
+            log_failure("opening a session", e)
+            return None
+
+    def _record(self, params: SessionParams | None, stored: bytes, prompt: bytes = b"") -> None:
+        """Extend a session or a priority to the stored chain, and prefetch the session's prompt, in the background.
 
         SGLang does not report the end of a request, so each call stands for a request of its own.
         """
-        if not params.session or self._sessions is None:
+        if params is None or self._sessions is None:
             return
         try:
             request = self._sessions.begin(params, unpack_hashes(prompt))

@@ -7,10 +7,11 @@ from typing import Any
 
 from kvtier._integration.cpu_copies import METRIC_HELP, Cause
 from kvtier._integration.nans import NAN_BLOCKS_HELP
+from kvtier._integration.trust import IGNORED_FIELDS_HELP
 
 
 @functools.cache
-def _series() -> tuple[Any, Any, Any, Any]:
+def _series() -> tuple[Any, ...]:
     import prometheus_client  # only after SGLang has chosen the directory that its processes share
 
     return (
@@ -26,6 +27,7 @@ def _series() -> tuple[Any, Any, Any, Any]:
             "sglang:kvtier_unsaved_blocks",
             "Blocks that SGLang evicted before an exclusive linker had saved them again.",
         ),
+        prometheus_client.Counter("sglang:kvtier_ignored_fields", IGNORED_FIELDS_HELP),
     )
 
 
@@ -48,3 +50,7 @@ def count_nan_blocks(count: int) -> None:
 
 def count_unsaved_blocks(count: int) -> None:
     _series()[3].inc(count)
+
+
+def count_ignored_field() -> None:
+    _series()[4].inc()

@@ -22,7 +22,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from kvtier._integration.logs import log_failure, use_vllm_logger
 from kvtier.errors import IncompatibleError
 from kvtier.types import Tier
-from kvtier.vllm import compat, handover, metrics
+from kvtier.vllm import compat, handover, inputs, metrics
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import AlignedAllocation
 from kvtier.vllm.layout import stored_groups
@@ -111,6 +111,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         self._cleanup.callback(self.scheduler.close)
 
     def on_new_request(self, request: Request) -> None:
+        inputs.drop_malformed_params(request)
         handover.hide_flag(request)
         try:
             self.scheduler.on_new_request(request)

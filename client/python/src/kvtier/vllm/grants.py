@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 _MAX_QUEUED = 1024  # calls that wait for the node
 _MAX_RECEIPTS = 16_384  # of ended requests, which the middleware may still ask for
+_ENDED_SAMPLES = ""  # no request has this ID
 _NO_STATE = "neither the node nor the engine has the sliding window or recurrent state at the grant's end"
 _EVICTED = "the node has evicted a part of the prompt before it decided on the grant"
 
@@ -45,7 +46,7 @@ class Receipt:
     """The usage of one prompt, which its n samples share. It outlives them."""
 
     ticket: usage.Ticket
-    read_tokens: dict[str, int] = field(default_factory=dict)  # by sample
+    read_tokens: dict[str, int] = field(default_factory=dict)  # by sample, or _ENDED_SAMPLES
     audited_tokens: int = 0
     tokens: int = 0  # asked for; 0 once the engine knows that it cannot deliver them
     answer: Future[Grant] | None = None  # never an exception
@@ -53,6 +54,11 @@ class Receipt:
     @property
     def is_pending(self) -> bool:
         return self.answer is not None and not self.answer.done()
+
+    def end_sample(self, request_id: str) -> None:
+        """Keep only the fewest reads of the ended samples, because a client can repeat a forged ticket without end."""
+        if (tokens := self.read_tokens.pop(request_id, None)) is not None:
+            self.read_tokens[_ENDED_SAMPLES] = min(tokens, self.read_tokens.get(_ENDED_SAMPLES, tokens))
 
     def to_params(self) -> dict[str, Any]:
         """Return the Usage as a dictionary. The receipt must not be pending."""
@@ -91,12 +97,12 @@ class Grants:
 
     def open_receipt(self, request: Request, default_lifetime: float) -> Receipt | None:
         """Return a new request's receipt, or None if it has neither a ticket nor a lifetime."""
-        match request.sampling_params and request.sampling_params.extra_args:
-            case {usage.KEY: {"id": str(name), "lifetime": int(seconds) | float(seconds)} as fields}:
-                receipt = Receipt(usage.Ticket(name, seconds, fields.get("tokens")))
-                return self._ended.get(name) or self._running.setdefault(name, receipt)
-            case {usage.KEY: _}:  # the middleware has decided against the default
-                default_lifetime = 0
+        extra_args = (request.sampling_params and request.sampling_params.extra_args) or {}
+        if (ticket := usage.Ticket.parse(extra_args.get(usage.KEY))) is not None:
+            return self._ended.get(ticket.id) or self._running.setdefault(ticket.id, Receipt(ticket))
+
+        if usage.KEY in extra_args:  # the middleware has decided against the default
+            default_lifetime = 0
         lifetime = usage.lifetime_param(request.kv_transfer_params)
         if lifetime is None and request.sampling_params:
             lifetime = default_lifetime
@@ -234,6 +240,7 @@ class Grants:
             self._advance(state)
         self._renew(state.hashes(0, receipt.tokens // self._block_tokens))
 
+        receipt.end_sample(state.request.request_id)
         if self._running.pop(receipt.ticket.id, None) is not None:
             self._ended[receipt.ticket.id] = receipt
             if len(self._ended) > _MAX_RECEIPTS:

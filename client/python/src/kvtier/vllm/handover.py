@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 KEY = "kvtier_handover"  # in kv_transfer_params
+REMOTE_DECODE = "do_remote_decode"
 REMOTE_PREFILL = "do_remote_prefill"
 REMOTE_CACHED_TOKENS = "remote_prefill_cached_tokens"
 

@@ -4,7 +4,8 @@ The rules are those of vLLM's own CPU offloading. A request retains its blocks u
 ends, a lease is extended but never shortened, and any later request can release it. Here a lease is
 the lowest retention priority with a TTL, so it only orders the tenant's own blocks.
 
-Hints are untrusted. No other action is read, and a release only ends the priority that a lease gave.
+Hints need the setting trust_requests. No other action is read, and a release only ends the priority
+that a lease gave.
 """
 
 from __future__ import annotations
@@ -136,7 +137,8 @@ class Leases:
         while len(self._leases) > MAX_LEASES or self._leased_blocks > MAX_LEASED_BLOCKS:
             self._forget(next(iter(self._leases)))
 
-        self._retain(hashes, lease.expires - now, RetainMode.RAISE)
+        # Rounding can reduce a tiny remainder to 0, which would be a priority that never ends.
+        self._retain(hashes, max(lease.expires - now, ttl), RetainMode.RAISE)
 
     def _release(self, lease_id: str) -> None:
         if lease_id in self._leases:

@@ -15,8 +15,18 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
     from vllm.renderers.base import BaseRenderer
+    from vllm.v1.request import Request
 
 log = logging.getLogger("kvtier")
+
+
+def drop_malformed_params(request: Request) -> None:
+    """Remove kv_transfer_params that are not an object, as a client can send them in vllm_xargs or extra_args.
+
+    vLLM's scheduler and other connectors would raise, which stops the engine. Without a connector, nothing reads them.
+    """
+    if not isinstance(request.kv_transfer_params, dict):
+        request.kv_transfer_params = None
 
 
 def keep_closed() -> None:

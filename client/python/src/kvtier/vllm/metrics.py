@@ -10,6 +10,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorProm
 
 from kvtier._integration.cpu_copies import METRIC_HELP, Cause
 from kvtier._integration.nans import NAN_BLOCKS_HELP
+from kvtier._integration.trust import IGNORED_FIELDS_HELP
 from kvtier.vllm import release
 
 
@@ -38,6 +39,7 @@ COUNTERS = {
     "failed_fetches": "Lookups that became misses because the node was unavailable or slow.",
     "failed_loads": "Loads that a worker could not complete.",
     "failed_handovers": "Prefill handovers that did not arrive completely.",
+    "ignored_fields": IGNORED_FIELDS_HELP,
     "refused_tokens": "Prompt tokens whose lifetime the node or the engine refused, or the engine gave up.",
     "audits": "Stored pages that were compared with a block that vLLM computed.",
     "audit_mismatches": "Audits of text that found a relative error above 0.1, or NaN in only the computed page.",

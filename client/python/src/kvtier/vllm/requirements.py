@@ -199,7 +199,7 @@ _CONNECTOR: Requirements = {
 
 _TIER: Requirements = {
     "vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector:OffloadingConnector": (
-        *("build_prom_metrics", "build_connector_meta", "get_num_new_matched_tokens"),
+        *("build_prom_metrics", "build_connector_meta", "get_num_new_matched_tokens", "on_new_request"),
     ),
     "vllm.v1.kv_offload.tiering.base:": ("RequestOffloadingContext", "SecondaryTierRequestContext>=0.35"),
     "vllm.v1.kv_offload.tiering.base:SecondaryTierManager": (

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.settings import CommonSettings, Options, reject_misplaced
+from kvtier._integration.trust import RequestSettings
 from kvtier.errors import InvalidError
 from kvtier.types import MAX_LIFETIME
 
@@ -33,8 +34,7 @@ class Settings:
     allow_untested_version: bool
     fail_on_untested_version: bool
     engine_url: str  # empty if the engine does not register for routing
-    session_ttl: float
-    mirror_sessions: bool
+    requests: RequestSettings
     max_lifetime: float
     default_lifetime: float
 
@@ -60,8 +60,7 @@ class Settings:
             allow_untested_version=options.choice("allow_untested_version", (False, True)),
             fail_on_untested_version=options.choice("fail_on_untested_version", (False, True)),
             engine_url=options.engine_url(),
-            session_ttl=options.number("session_ttl", 3600),
-            mirror_sessions=options.choice("mirror_sessions", (False, True)),
+            requests=RequestSettings.parse(options),
             max_lifetime=options.number("max_lifetime", 300),
             default_lifetime=options.number("default_lifetime", 0),
         )

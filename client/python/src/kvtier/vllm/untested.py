@@ -12,7 +12,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from kvtier._integration.compat import run_without_cache
 from kvtier._integration.logs import use_vllm_logger
 from kvtier.errors import InvalidError
-from kvtier.vllm import handover, release
+from kvtier.vllm import handover, inputs, release
 from kvtier.vllm.settings import Settings
 
 if TYPE_CHECKING:
@@ -76,6 +76,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
 
     def on_new_request(self, request: Request) -> None:
         if hasattr(request, "kv_transfer_params"):
+            inputs.drop_malformed_params(request)
             handover.hide_flag(request)
 
     def get_num_new_matched_tokens(self, *_: Any, **__: Any) -> tuple[int, bool]:

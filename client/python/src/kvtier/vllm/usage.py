@@ -7,6 +7,7 @@ stop string. The middleware then calls the engine core's METHOD with the ticket'
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,14 +16,32 @@ from kvtier._integration.logs import log_failure
 KEY = "kvtier_usage"  # of a Ticket in extra_args, and of a Usage in a response's kv_transfer_params
 METHOD = "kvtier_usage"
 
+_MAX_TICKET_ID = 64  # characters
+
 
 @dataclass(frozen=True)
 class Ticket:
-    """Names a prompt, whose n samples are separate requests. Clients cannot send one: vllm_xargs has no objects."""
+    """Names a prompt, whose n samples are separate requests.
+
+    A client can forge one, because vLLM's /inference/v1/generate accepts any extra_args. That gets it no more than
+    the request field kvtier.lifetime does, and the IDs of other clients' tickets are random.
+    """
 
     id: str
     lifetime: float  # seconds; 0 for none
     tokens: int | None = None  # before the last cache breakpoint; None for the whole prompt
+
+    @classmethod
+    def parse(cls, value: Any) -> Ticket | None:
+        """Return the Ticket that value is the dictionary of, or None."""
+        if not isinstance(value, dict):
+            return None
+
+        name, lifetime, tokens = value.get("id", ""), value.get("lifetime", ""), value.get("tokens")
+        has_name = isinstance(name, str) and 0 < len(name) <= _MAX_TICKET_ID
+        has_lifetime = type(lifetime) in (int, float) and 0 <= lifetime < math.inf
+        has_end = tokens is None or (type(tokens) is int and tokens >= 0)
+        return cls(name, lifetime, tokens) if has_name and has_lifetime and has_end else None
 
 
 @dataclass
@@ -47,7 +66,7 @@ class Usage:
                 "audited_tokens": int(audited),
                 "granted_tokens": int(granted),
                 "lifetime": int(lifetime) | float(lifetime),
-            } if min(read, audited, granted, lifetime) >= 0:
+            } if min(read, audited, granted) >= 0 and 0 <= lifetime < math.inf:
                 return cls(read, audited, granted, lifetime)
         return None
 

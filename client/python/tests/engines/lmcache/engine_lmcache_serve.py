@@ -89,6 +89,10 @@ class TestLMCacheServer(AdapterChecks):
         with refused.value as response:
             assert b"cannot hash tokens" in response.read()
 
+    def test_transfer_params_that_are_no_object_are_ignored(self, engine: LMCacheServer) -> None:
+        engine.request("/v1/completions", engine.body(new_prompt()[:8], 1, vllm_xargs={"kv_transfer_params": 0}))
+        assert engine.ready()
+
     def test_request_that_began_before_a_purge_stores_nothing(self, engine: LMCacheServer, node: Node) -> None:
         """It stores generated tokens, which no lookup covers."""
 

@@ -7,6 +7,7 @@ import sglang_ranks  # isort: split
 import contextlib
 import dataclasses
 import json
+import logging
 import random
 import threading
 import urllib.request
@@ -17,12 +18,13 @@ import prometheus_client
 import pytest
 import torch
 from conftest import chain_lengths, eventually, lease_count, local_client, query_errors, token_counts
+from hostile_fields import KVTIER_FIELD, ODD_VALUES, assert_not_forged, fuzzed
 from launcher import ROOT, Node, Nodes
 from sglang.srt import runtime_context
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.server_args import ServerArgs
 from sglang_ranks import PAGE, Engine, attention_pool, model_config
-from test_session_tracker import find_session, start_two_nodes
+from test_session_tracker import block_priorities, find_session, session_terms, start_two_nodes
 
 import kvtier
 from kvtier.sglang import keys, release, weights
@@ -311,10 +313,47 @@ def test_engine_setting_mirrors_sessions(engines: Any, nodes: Nodes) -> None:
         eventually("the mirror", lambda: getattr(find_session(client, "talk"), "mirror_lag_blocks", None) == 0)
 
 
+@pytest.mark.parametrize("trusted", [False, True])
+def test_session_opens_on_the_operators_terms(engines: Any, nodes: Nodes, caplog: Any, trusted: bool) -> None:
+    def ignored_fields() -> float:
+        return prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_ignored_fields_total")
+
+    node, _ = start_two_nodes(nodes)
+    engine = engines(node, "gqa", (0, 1), trust_requests=trusted, session_ttl=900)
+    tokens, before = prompt(3), ignored_fields()
+    engine.compute(tokens)
+    for _ in range(2):
+        engine.flush()
+        engine.restore(tokens, session="talk", custom_params={"kvtier": {"priority": 70, "ttl": 5000, "mirror": True}})
+
+    with local_client(node) as client:
+        eventually("the appends", lambda: getattr(find_session(client, "talk"), "blocks", 0) == 3)
+    assert session_terms(node, "talk") == ((70, 5000, True) if trusted else (0, 900, False))
+    eventually("the priority", lambda: set(block_priorities(node).values()) == {70 if trusted else 0})
+    assert ignored_fields() - before == (0 if trusted else 6)
+    assert caplog.text.count("trust_requests is off") == (0 if trusted else 3)
+
+
+@pytest.mark.parametrize("trusted", [False, True])
+def test_no_field_stops_a_load_or_forges_the_log(engines: Any, nodes: Nodes, caplog: Any, trusted: bool) -> None:
+    caplog.set_level(logging.DEBUG, "kvtier")
+    engine = engines(start_two_nodes(nodes)[0], trust_requests=trusted, fetch_timeout=60)
+    tokens = prompt(2)
+    engine.compute(tokens)
+
+    cases = [{"session": "talk", "custom_params": {"kvtier": fields}} for fields in fuzzed(KVTIER_FIELD, 20)]
+    for case in cases + [{"session": value} for value in ODD_VALUES]:
+        engine.flush()
+        assert engine.restore(tokens, **case) == 2 * PAGE, case
+    assert_not_forged(caplog.text)
+    assert "Traceback" not in caplog.text
+
+
 def test_one_session_covers_all_ranks_and_follows_its_requests(engines: Any, nodes: Nodes, failures: Any) -> None:
     first, second = start_two_nodes(nodes)
     tokens = prompt(7)
-    here, there = engines(first, "gqa", (0, 1)), engines(second, "gqa", (0, 1), fetch_timeout=60)
+    here = engines(first, "gqa", (0, 1))
+    there = engines(second, "gqa", (0, 1), fetch_timeout=60, trust_requests=True)
     with local_client(first) as client:
 
         def session_is(owner: str, blocks: int) -> bool:

@@ -18,6 +18,7 @@ import prometheus_client
 import pytest
 import torch
 from conftest import eventually
+from hostile_fields import KVTIER_FIELD, fuzzed
 from launcher import BINARY, Node
 from sglang.srt import runtime_context
 from sglang.srt.managers.io_struct import OpenSessionReqInput, SessionParams
@@ -579,3 +580,14 @@ def test_two_ranks_serve_while_the_node_fails(run: Run, model: str, exclusive: b
         assert server.engine.cache.protected_size() == 0
 
     run(scenario, model, exclusive, ranks=2, stall_timeout=0.25, fetch_timeout=2)
+
+
+@each_mode
+def test_no_request_field_stops_the_scheduler(run: Run, exclusive: bool) -> None:
+    def scenario(server: Server) -> int:
+        for seed, fields in enumerate(fuzzed(KVTIER_FIELD, 20), 100):
+            server.hit(text(seed, 2), session_id="talk", custom_params={"kvtier": fields})
+        server.hit(SYSTEM)
+        return server.stored(SYSTEM)
+
+    assert run(scenario, "dense", exclusive, trust_requests=True) == 25

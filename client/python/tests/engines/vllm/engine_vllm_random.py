@@ -91,6 +91,7 @@ class Scenario:
                 "max_borrowed_bytes": rng.choice([96 << 10, 1 << 30]),
                 "audit": rng.choice(["enforce", "off"]),
                 "max_lifetime": 3600,
+                "trust_requests": True,
             },
         }
         if rng.random() < 0.15:

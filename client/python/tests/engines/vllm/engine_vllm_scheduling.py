@@ -751,7 +751,7 @@ def test_replies_can_be_left_unsaved_except_for_sessions(start: Start, node: Nod
     by_default = next_hit(start(node, MODELS[model]), 0)
     assert by_default == (96 if model == "full+mamba" and release.current() < (0, 35) else 192)
 
-    engine = start(node, MODELS[model], save_replies=False)
+    engine = start(node, MODELS[model], save_replies=False, trust_requests=True)
     assert next_hit(engine, 1) == 96
     assert next_hit(engine, 2, priority=50) == 96
     assert next_hit(engine, 3, session="chat") == by_default
@@ -794,12 +794,13 @@ def test_decode_engine_waits_for_the_handover(start: Start, nodes: Nodes, model:
 
 
 @pytest.mark.parametrize("model", ["full", "full+window", "full+mamba", "two block sizes"])
-@pytest.mark.parametrize("hands_over", [True, False])
-def test_handover_survives_on_a_full_node(start: Start, nodes: Nodes, model: str, hands_over: bool) -> None:
+@pytest.mark.parametrize("settings", [{}, {"trust_requests": True}, {"role": "kv_producer"}], ids=str)
+def test_handover_survives_on_a_full_node(start: Start, nodes: Nodes, model: str, settings: dict[str, Any]) -> None:
+    """With the default settings it does not, because any client can ask for one."""
     node = nodes(ram="32MiB")
-    prefill = start(node, MODELS[model])
+    prefill = start(node, MODELS[model], **settings)
     decode = start(node, MODELS[model], role="kv_consumer")
-    prefill.run(prompt(290), new=1)
+    start(node, MODELS[model]).run(prompt(290), new=1)
     layout = prefill.connector_scheduler.link.layout
 
     def fill_ram(first_chain: int) -> None:
@@ -812,14 +813,14 @@ def test_handover_survives_on_a_full_node(start: Start, nodes: Nodes, model: str
     # The node evicts the first turn just after the prefill engine has loaded it.
     prefill.clear_vllm_cache()
     with pause_calls(Saver, "_run"):
-        request = prefill.add(prompt(330), new=1, params={"do_remote_decode": hands_over})
+        request = prefill.add(prompt(330), new=1, params={"do_remote_decode": True})
         prefill.step_until(request.is_finished)
         assert prefill.first_computed[request.request_id] > 0
         fill_ram(0)
     prefill.drain()
 
     fill_ram(200)
-    assert decode.run(prompt(330)) == [320 if hands_over else 0]
+    assert decode.run(prompt(330)) == [320 if settings else 0]
 
 
 def test_bad_handovers_are_reported_and_recomputed(start: Start, node: Node, vllm_log: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import urllib.error
@@ -17,6 +18,7 @@ import pytest
 from conftest import eventually
 from engine_vllm_child import transfer_config
 from engine_vllm_serve import Server
+from hostile_fields import ODD_VALUES, TICKET, mutations, transfer_params
 from launcher import Node
 from servers import metric_total
 
@@ -41,7 +43,7 @@ def server(shared_node: Node, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
     directory = tmp_path_factory.mktemp("serve")
     save_random_model(directory / "model")
-    flags = ["--enforce-eager", "--max-model-len=1024", "--served-model-name=m"]
+    flags = ["--enforce-eager", "--max-model-len=1024", "--served-model-name=m", "--enable-scale-out"]
     flags += ["--middleware", "kvtier.vllm.middleware.PromptCaching"]
     flags += ["--chat-template", TEMPLATE, "--enable-auto-tool-choice", "--tool-call-parser=pythonic"]
     config = transfer_config(shared_node.socket, default_lifetime=200, max_lifetime=3600)
@@ -235,3 +237,33 @@ def test_usage_cannot_be_forged(server: Server) -> None:
 def test_vllm_rejects_malformed_requests(server: Server, body: Any) -> None:
     with pytest.raises(urllib.error.HTTPError, match="400"):
         server.request("/v1/chat/completions", body)
+
+
+def test_no_field_stops_the_server_or_forges_its_log(server: Server) -> None:
+    """engine_vllm_clients.py has more cases for the engine core. These also pass the API server and the middleware."""
+
+    def send(path: str, **fields: Any) -> None:
+        with contextlib.suppress(urllib.error.HTTPError):  # vLLM may reject the request
+            server.request(path, {"model": "m", **fields})
+        assert server.ready(), fields
+
+    def generate_body(ticket: Any) -> dict[str, Any]:
+        return {"token_ids": [5] * 130, "sampling_params": {"max_tokens": 1, "extra_args": {"kvtier_usage": ticket}}}
+
+    server.request("/inference/v1/generate", generate_body(TICKET))
+    for number, (name, value) in enumerate(itertools.product(TICKET, ODD_VALUES)):
+        send("/inference/v1/generate", **generate_body(TICKET | {"id": str(number), name: value}))
+
+    params = transfer_params("")
+    cases = [{"kv_transfer_params": params | {name: value}} for name, value in itertools.product(params, ODD_VALUES)]
+    cases += [{"kv_transfer_params": {"kvtier": fields}} for fields in mutations({"session": "s", "lifetime": 5})]
+    cases += [{"vllm_xargs": {"kv_transfer_params": value}} for value in ODD_VALUES]
+    cases += [{"cache_control": value} for value in mutations(HOUR["cache_control"])]
+    cases += [{"prompt_cache_options": value} for value in mutations({"ttl": "30m", "mode": "explicit"})]
+    for case in cases:
+        send("/v1/chat/completions", messages=[{"role": "user", "content": "x" * 130}], max_tokens=1, **case)
+
+    assert call(server, "chat", new_text(), False) == (TOKENS, 0, GRANTED)
+
+    # The client's first line break follows its "x", so a message that ends there has not been escaped.
+    assert not [line for line in server.log().splitlines() if "kvtier: " in line and line.endswith((" x", "'x"))]

@@ -26,7 +26,7 @@ from engine_vllm import (
     step_until_idle,
     vllm_hashes,
 )
-from engine_vllm_child import BLOCK, generate, run_child_twice, sampling, start_engine
+from engine_vllm_child import BLOCK, generate, run_child_twice, sampling, start_engine, transfer_config
 from launcher import BINARY, Node, Nodes
 from test_session_tracker import block_priorities, find_session, migrate_session, start_two_nodes
 from test_vllm_hints import action, envelope
@@ -55,7 +55,9 @@ def cluster_nodes() -> Iterator[tuple[Node, Node]]:
 @pytest.fixture(scope="module")
 def llm(cluster_nodes: tuple[Node, Node], weights: str) -> Iterator[Any]:
     """An engine on the first node of a two-node cluster."""
-    engine = start_engine(weights, cluster_nodes[0].socket, num_gpu_blocks_override=40, max_model_len=1088)
+    socket = cluster_nodes[0].socket
+    transfer = transfer_config(socket, trust_requests=True)
+    engine = start_engine(weights, socket, kv_transfer_config=transfer, num_gpu_blocks_override=40, max_model_len=1088)
     yield engine
     engine.llm_engine.engine_core.shutdown()
 

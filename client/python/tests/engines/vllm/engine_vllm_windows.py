@@ -22,6 +22,7 @@ __all__ = ["rig"]
 
 RAM_MIB = 32
 LONG = {"max_model_len": 2048, "num_gpu_blocks_override": 600, "max_num_batched_tokens": 128}
+TRUSTING = {"trust_requests": True}
 WINDOWED = ["window", "gemma", "chunked", "page sizes", "small window pages"]
 _chains = itertools.count(1)
 
@@ -114,7 +115,7 @@ def test_windows_are_saved_at_the_ends_of_prompt_and_reply(
 
 @pytest.mark.parametrize("model", ["dense", "only windows"])
 def test_other_models_save_every_page(rig: Rig, node: Node, model: str) -> None:
-    engine = rig.start(node, model, **LONG)
+    engine = rig.start(node, model, settings=TRUSTING, **LONG)
     write_other_prompts(node, engine, RAM_MIB, blocks=64)
     request = serve(engine, text(330), new=200, params={"kvtier": {"priority": 1}})
     assert stored(engine, request, part=0) == list(range(16))
@@ -123,7 +124,7 @@ def test_other_models_save_every_page(rig: Rig, node: Node, model: str) -> None:
 
 def test_flush_of_a_long_reply_has_no_window(rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(saves, "MAX_WINDOWED_LAG_TOKENS", 320)
-    engine = rig.start(node, "window", **LONG)
+    engine = rig.start(node, "window", settings=TRUSTING, **LONG)
     request = engine.send(text(40), 390, params={"kvtier": {"priority": 50}})
     engine.step_until(lambda: request.num_tokens > 380)
     assert stored(engine, request, part=0) == [0]
@@ -223,7 +224,7 @@ PROMISES = {
 @pytest.mark.parametrize("own_cache", [False, True], ids=["loads", "hits in vLLM"])
 @pytest.mark.parametrize("model", ["window", "page sizes", "qwen"])
 def test_later_turns_supersede_a_prompt_without_a_promise(rig: Rig, node: Node, model: str, own_cache: bool) -> None:
-    engine = start_on_full_node(rig, node, model, settings={"max_lifetime": 3600})
+    engine = start_on_full_node(rig, node, model, settings=TRUSTING | {"max_lifetime": 3600})
     for name, options in PROMISES.items():
         serve(engine, text(270, name), **options)
         for length in (660, 1040):
@@ -267,7 +268,7 @@ def test_session_resumes_inside_its_reply(rig: Rig, nodes: Nodes, model: str, ex
     flags = CLUSTER | {"ram": f"{RAM_MIB}MiB", "nvme": "0"}
     there = nodes(name="there", bootstrap="true", election_timeout="100ms", **flags)
     here = nodes(name="here", join=there.peers, **flags)
-    source, target = (start_on_full_node(rig, node, model) for node in (here, there))
+    source, target = (start_on_full_node(rig, node, model, settings=TRUSTING) for node in (here, there))
     client = source.connector_scheduler.link.client
 
     request = source.send(text(130), 1000, params={"kvtier": {"session": "chat", "mirror": event == "failover"}})

@@ -1,0 +1,111 @@
+"""Decides what an engine's API clients may ask of the cache.
+
+All clients of an engine share its tenant's space, and the node cannot tell them apart. So by default a request may
+give up cache space, but may not take it from others: whatever would rank its blocks above theirs, or keep its session
+for longer, needs the setting trust_requests. Grants are not decided here, because the node limits their space.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from kvtier._integration.sessions import SessionParams
+from kvtier._integration.settings import Options
+from kvtier.types import Retention
+
+log = logging.getLogger("kvtier")
+
+IGNORED_FIELDS_HELP = "Request fields that were ignored or capped, because trust_requests is off."
+
+_TTL_EFFECT = "applies only to sessions, and only up to session_ttl"
+
+
+@dataclass(frozen=True)
+class RequestSettings:
+    """The operator's settings for requests and their sessions."""
+
+    trust_requests: bool
+    session_ttl: float  # seconds; 0 for no limit
+    mirror_sessions: bool
+
+    @classmethod
+    def parse(cls, options: Options) -> RequestSettings:
+        """Read the keys. Raises InvalidError for an invalid value."""
+        return cls(
+            trust_requests=options.choice("trust_requests", (False, True)),
+            session_ttl=options.number("session_ttl", 3600),
+            mirror_sessions=options.choice("mirror_sessions", (False, True)),
+        )
+
+
+class RequestPolicy:
+    """Applies RequestSettings to requests, and reports what it ignores. Used only on the scheduler thread."""
+
+    def __init__(self, settings: RequestSettings, count_ignored: Callable[[], None]) -> None:
+        self._settings = settings
+        self._count_ignored = count_ignored
+        self._logged_fields: set[str] = set()
+
+    def ignore(self, field: str, effect: str = "is ignored") -> None:
+        """Count a field that does not apply for lack of trust, and log its first occurrence.
+
+        Args:
+            field: The field's name. It must be a constant, and never text from the request.
+            effect: What happens to the field instead.
+        """
+        self._count_ignored()
+        if field not in self._logged_fields:
+            self._logged_fields.add(field)
+            log.warning(
+                "request field %s %s, because the setting trust_requests is off; turn it on only if you trust every "
+                "client of this engine (see SECURITY.md); further cases are counted in kvtier_ignored_fields_total",
+                field,
+                effect,
+            )
+
+    def session_params(self, fields: Any, default_session: str = "") -> SessionParams | None:
+        """Return the session and retention that a request gets, or None if it gets neither.
+
+        Args:
+            fields: The request's "kvtier" field.
+            default_session: The session that the request names outside that field, such as in a header.
+
+        Raises:
+            InvalidError: The field is malformed.
+        """
+        defaults: dict[str, Any] = {"mirror": self._settings.mirror_sessions}
+        if default_session:  # clients never close such a session
+            defaults |= {"session": default_session, "ttl": self._settings.session_ttl}
+        if isinstance(fields, dict | None):
+            fields = defaults | (fields or {})
+
+        asked = SessionParams.parse(fields)
+        if asked is None or self._settings.trust_requests:
+            return asked
+        return self._restrict(asked, has_ttl="ttl" in fields)
+
+    def _restrict(self, asked: SessionParams, has_ttl: bool) -> SessionParams | None:
+        """Return the part of its parameters that an untrusted request gets."""
+        retention = asked.retention or Retention(0)
+        if retention.priority > 0:
+            self.ignore("kvtier.priority")
+
+        if not asked.session:
+            if retention.ttl:
+                self.ignore("kvtier.ttl", _TTL_EFFECT)
+            return None
+
+        mirror = asked.mirror and self._settings.mirror_sessions
+        if mirror != asked.mirror:
+            self.ignore("kvtier.mirror")
+
+        ttl, max_ttl = retention.ttl, self._settings.session_ttl
+        is_too_long = max_ttl > 0 and (ttl == 0 or ttl > max_ttl)  # a TTL of 0 never ends
+        if is_too_long:
+            ttl = max_ttl
+            if has_ttl:
+                self.ignore("kvtier.ttl", _TTL_EFFECT)
+        return replace(asked, retention=Retention(0, ttl, refresh_on_hit=True) if ttl else None, mirror=mirror)
