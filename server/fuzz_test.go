@@ -140,11 +140,16 @@ func (m rpcMethod) callAndReadAll(ctx context.Context, conn *grpc.ClientConn, re
 // FuzzServices sends requests to every gRPC method of a running node, as an operator and as a peer.
 // Each call must succeed or fail with a typed error. seed selects the mutations. If it is odd, raw is
 // appended to the last request's encoding, where it overrides fields or corrupts the message.
+//
+// A shape other than 0 selects a tenant's request of the maximum size instead; see checkExtremeCall.
 func FuzzServices(f *testing.F) {
 	methods := methodsOf("kvtier.v1")
 	for i := range methods {
 		for seed := range uint64(4) {
-			f.Add(uint8(i), seed, []byte{})
+			f.Add(uint8(i), seed, []byte{}, uint8(0))
+		}
+		for _, input := range extremeSeeds(methods[i]) {
+			f.Add(uint8(i), input.seed, []byte{}, input.shape)
 		}
 	}
 
@@ -152,8 +157,13 @@ func FuzzServices(f *testing.F) {
 	res := newTenantResources(f, n, "b", tokenOperator, "session-b", 1)
 	peerConn := dialPeerService(f, n, ca)
 
-	f.Fuzz(func(t *testing.T, method uint8, seed uint64, raw []byte) {
+	f.Fuzz(func(t *testing.T, method uint8, seed uint64, raw []byte, shape uint8) {
 		m := methods[int(method)%len(methods)]
+		if shape != 0 && int(shape) <= extremeShapes && m.takesTenantHashes() {
+			checkExtremeCall(t, m, extremeInput{seed: seed, shape: shape})
+			return
+		}
+
 		requests := res.randomRequests(rand.New(rand.NewPCG(seed, uint64(method))), m)
 		if seed%2 == 0 {
 			raw = nil
@@ -178,20 +188,24 @@ func FuzzServices(f *testing.F) {
 		ctx, cancel := context.WithTimeout(t.Context(), fuzzCallTimeout)
 		defer cancel()
 		err := m.callAndReadAll(ctx, conn, requests)
+		checkLockHolds(t, n)
 
 		// A call that ran into the timeout may fail in any way. Any other error must be one that
 		// the node has classified, and must not be an I/O error.
 		deadline, _ := ctx.Deadline()
-		if err == nil || !time.Now().Before(deadline) {
-			return
-		}
-
-		if typed := kvstatus.Err(err); !kvstatus.FromNode(typed) || status.Code(err) == codes.Unknown {
-			t.Errorf("%s: untyped error %v", m.key(), err)
-		} else if errors.Is(typed, paging.ErrIO) {
-			t.Errorf("%s: the request caused an I/O error: %v", m.key(), err)
+		if err != nil && time.Now().Before(deadline) {
+			checkErrorIsTyped(t, m, err)
 		}
 	})
+}
+
+func checkErrorIsTyped(t *testing.T, m rpcMethod, err error) {
+	t.Helper()
+	if typed := kvstatus.Err(err); !kvstatus.FromNode(typed) || status.Code(err) == codes.Unknown {
+		t.Errorf("%s: untyped error %v", m.key(), err)
+	} else if errors.Is(typed, paging.ErrIO) {
+		t.Errorf("%s: the request caused an I/O error: %v", m.key(), err)
+	}
 }
 
 // FuzzRouterAPI sends bodies to every route of the router API. None may cause a server error.

@@ -30,6 +30,7 @@ func (res *Reservation) expireLateReads(rows []CommitRow, out []paging.Outcome) 
 		if out[i] == paging.OutcomeGranted {
 			res.freeRowLocked(&res.rows[r.Row])
 			out[i] = paging.OutcomeExpired
+			res.h.mu.maybeYield((4 + res.parts.Len()) * lookupCost)
 		}
 	}
 }

@@ -44,6 +44,21 @@ func (h *Hierarchy) CheckInvariants() {
 		}
 	}
 
+	endBlocks := 0
+	for _, ends := range h.windows.ends {
+		for _, window := range ends.windows {
+			endBlocks += len(window)
+		}
+	}
+	assertf(endBlocks == h.windows.endBlocks, "windows: %d blocks, counted %d", h.windows.endBlocks, endBlocks)
+	for id, reserved := range c.index.reserved {
+		_, isOpen := h.reservations[reserved.latest]
+		if res := reserved.latest; res != nil && !isOpen && res.ended {
+			isCopying := slices.ContainsFunc(res.rows, func(r reservationRow) bool { return r.state == rowCopying })
+			assertf(isCopying, "block %d keeps an ended reservation in memory", id)
+		}
+	}
+
 	exclusiveEngines := map[*tenant]int{}
 	for _, t := range c.index.engines {
 		exclusiveEngines[t]++
@@ -374,4 +389,23 @@ func (pinned *PinnedPages) Damaged(row, column int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.catalog.discardPage(pinned.level, h.catalog.index.at(pinned.ids[row]), pinned.Parts.PartAt(column))
+}
+
+// Bookkeeping returns the entries of the tables that count against no budget: the blocks that the windowTracker
+// remembers, and the scheduled reviews of grants.
+func (h *Hierarchy) Bookkeeping() (entries int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, refs := range h.catalog.grants.due {
+		entries += len(refs)
+	}
+	return entries + h.windows.endBlocks
+}
+
+// Waiters returns how many rows wait for the transfer of a block to RAM.
+func (h *Hierarchy) Waiters(ns paging.NamespaceID, hash paging.BlockHash) (rows int) {
+	_ = h.forEachBlock(ns, []paging.BlockHash{hash}, func(_ int, b *block) {
+		rows = len(h.scheduler.firstArrivingLocked(h.catalog.ram, b).waiters)
+	})
+	return rows
 }

@@ -333,8 +333,11 @@ func (h *Hierarchy) reviewGrantsLocked(now uint32) {
 	h.accrueGrantsLocked(now)
 	schedule.reviewedAt = now
 
+	entries := 0
 	for at, refs := range schedule.due {
-		if at <= now {
+		if at > now {
+			entries += len(refs)
+		} else {
 			delete(schedule.due, at)
 			for _, ref := range refs {
 				if b := c.index.resolve(ref); b != nil && c.index.grants[b.id].reviewAt == at {
@@ -345,9 +348,32 @@ func (h *Hierarchy) reviewGrantsLocked(now uint32) {
 		}
 		h.mu.maybeYield(lookupCost)
 	}
+	if entries > 2*len(c.index.grants)+maxHoldCost {
+		h.pruneGrantScheduleLocked()
+	}
 
 	if !c.disks.anyInState(storage.Loading) {
 		h.countGrantsLostInRestartLocked(now)
+	}
+}
+
+// pruneGrantScheduleLocked removes the outdated and repeated entries. A grant that ends early leaves one, which
+// would otherwise stay for up to MaxLifetime and count against no limit. It releases the lock periodically.
+func (h *Hierarchy) pruneGrantScheduleLocked() {
+	index, due := h.catalog.index, h.catalog.grants.due
+	for _, at := range slices.Collect(maps.Keys(due)) {
+		refs := due[at]
+		delete(due, at)
+
+		kept := map[blockRef]bool{}
+		for _, ref := range refs {
+			isCurrent := index.resolve(ref) != nil && index.grants[ref.id].reviewAt == at
+			if isCurrent && !kept[ref] {
+				kept[ref] = true
+				due[at] = append(due[at], ref)
+			}
+			h.mu.maybeYield(2 * lookupCost)
+		}
 	}
 }
 

@@ -185,10 +185,11 @@ func (h *Hierarchy) grantPromptLocked(
 		}
 		h.mu.maybeYield((2 + n.numParts) * lookupCost)
 	}
-	return GrantResult{
-		Lifetime:     time.Duration(seconds) * time.Second,
-		StoredBlocks: n.usablePrefix(0, len(hashes), n.allParts, func(i int) paging.PartSet { return stored[i] }),
-	}
+	storedBlocks := n.usablePrefix(0, len(hashes), n.allParts, func(i int) paging.PartSet {
+		h.mu.maybeYield((1 + n.numParts/8) * lookupCost)
+		return stored[i]
+	})
+	return GrantResult{Lifetime: time.Duration(seconds) * time.Second, StoredBlocks: storedBlocks}
 }
 
 // refusalLocked decides whether the tenant of n, and a salt within it, can afford more grants.

@@ -73,6 +73,7 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	// Create the components in dependency order.
 	catalog := newCatalog(&cfg, &h.metrics)
 	h.catalog = catalog
+	h.mu.index = catalog.index
 	if err := h.CheckQuotas(cfg.Quotas); err != nil {
 		return nil, err
 	}
@@ -102,7 +103,7 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	}
 	h.purger = &purger{mu: &h.mu, lifecycle: h.lifecycle, catalog: catalog, namespaces: h.namespaces, log: cfg.Logger}
 	h.retention = newRetention(catalog, cfg.IncompleteTimeout)
-	h.windows.catalog = catalog
+	h.windows = windowTracker{mu: &h.mu, catalog: catalog}
 
 	// The catalog and the lock cannot depend on retention, so they reach it through callbacks.
 	catalog.onPublish = h.retention.pageAdded
@@ -173,6 +174,7 @@ func (h *Hierarchy) Tick() {
 
 	h.expireBlocksLocked()
 	h.startErasuresLocked(now)
+	h.shrinkTablesLocked()
 
 	// Empty the extents that the arenas are moving to other tenants.
 	h.evictor.evictRecalledLocked(h.catalog.ram)
@@ -186,6 +188,25 @@ func (h *Hierarchy) Tick() {
 	for _, deleteFromDisk := range diskDeletes {
 		if err := deleteFromDisk(); err != nil {
 			h.cfg.Logger.Warn("failed to delete an expired namespace from disk", "error", err)
+		}
+	}
+}
+
+// shrinkTablesLocked frees the unused rows of the tables that have an entry for each page. There is one such
+// table for each number of parts, so a tenant could otherwise fill them in turn, each up to the limit of the
+// whole index. It releases the lock periodically.
+func (h *Hierarchy) shrinkTablesLocked() {
+	index := h.catalog.index
+	for parts := range index.sums {
+		for index.sums[parts].IsSparse() {
+			index.sums[parts].Shrink(func(id blockID, row uint32) { index.at(id).sums = row })
+			h.mu.maybeYield(2 * lookupCost)
+		}
+		for _, l := range h.catalog.levels {
+			for l.refs[parts].IsSparse() {
+				l.refs[parts].Shrink(func(copyID, row uint32) { l.copies.At(copyID).refs = row })
+				h.mu.maybeYield(2 * lookupCost)
+			}
 		}
 	}
 }

@@ -70,7 +70,7 @@ func removalReasonOf(b *block, evicted bool) RemovalReason {
 // append adds an entry, overwriting the oldest if the history is full.
 func (h *history) append(key uint64, cause RemovalReason) {
 	if h.entries.Len() < historySize {
-		h.entries.Alloc(1)
+		h.entries.Alloc()
 	}
 	h.newest = h.newest%historySize + 1
 	*h.entries.At(h.newest) = historyEntry{key: key, at: nowSeconds(), cause: cause}

@@ -5,6 +5,7 @@ import (
 	"math/bits"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/internal/container"
 	"github.com/kvtier/kvtier/tier/storage"
@@ -101,11 +102,11 @@ type index struct {
 	seed            maphash.Seed
 	shards          [shardCount]shard
 	blocks          container.Table[block]
-	sums            [paging.MaxParts + 1]container.Table[uint64] // indexed by the layout's part count
-	namespaces      []*namespace                                 // indexed by number; nil for expired entries
-	chargedBytes    int64                                        // bytesPerBlock of all blocks, plus ChargeIndex
-	extraBytes      int64                                        // Config.ExtraBytesPerBlock
-	chargedByTenant []int64                                      // that sum for each tenant number
+	sums            [paging.MaxParts + 1]container.Rows[uint64] // indexed by the layout's part count
+	namespaces      []*namespace                                // indexed by number; nil for expired entries
+	chargedBytes    int64                                       // bytesPerBlock of all blocks, plus ChargeIndex
+	extraBytes      int64                                       // Config.ExtraBytesPerBlock
+	chargedByTenant []int64                                     // that sum for each tenant number
 
 	// Attributes that few blocks have.
 	ttls     map[blockID]priorityTTL
@@ -120,6 +121,8 @@ type index struct {
 
 	awaitedParents map[uint64]blockRef // by policyKey, the child that arrived first
 	onLink         func(*block)        // the block has got a parent
+
+	visits int // during this hold of the lock; see Hierarchy.LongestHold
 }
 
 // shard is an open-addressing table with linear probing. An entry packs the upper 32 bits of the
@@ -167,13 +170,24 @@ func (idx *index) charge(t *tenant, bytes int64) {
 // hash returns a block's table hash. The low bits select the shard, and the upper 32 bits the first
 // entry to probe.
 func (idx *index) hash(ns uint32, hash *paging.BlockHash) uint64 {
+	idx.countVisit()
+
 	// Clients choose block hashes, so a secret seed is needed to prevent hash flooding.
 	h := maphash.Bytes(idx.seed, hash[:])
 	return bits.RotateLeft64(h+uint64(ns)*goldenRatio, 29)
 }
 
 // at returns the record with the given id.
-func (idx *index) at(id blockID) *block { return idx.blocks.At(id) }
+func (idx *index) at(id blockID) *block {
+	idx.countVisit()
+	return idx.blocks.At(id)
+}
+
+func (idx *index) countVisit() {
+	if check.Enabled {
+		idx.visits++
+	}
+}
 
 func (idx *index) namespaceOf(b *block) *namespace { return idx.namespaces[b.ns] }
 
@@ -215,9 +229,9 @@ func (idx *index) find(n *namespace, hash *paging.BlockHash) *block {
 
 // insert adds a block that is not in the index.
 func (idx *index) insert(n *namespace, hash *paging.BlockHash) *block {
-	id := idx.blocks.Alloc(1)
+	id := idx.blocks.Alloc()
 	b := idx.at(id)
-	*b = block{hash: *hash, id: id, version: b.version, ns: n.num, sums: idx.sums[n.numParts].Alloc(n.numParts)}
+	*b = block{hash: *hash, id: id, version: b.version, ns: n.num, sums: idx.sums[n.numParts].Alloc(n.numParts, id)}
 	n.blocks++
 	idx.charge(n.tenant, idx.bytesPerBlock(n))
 
@@ -308,10 +322,11 @@ func (idx *index) remove(b *block) {
 	*b = block{version: b.version + 1}
 }
 
-// sumsOf returns a block's page checksums by part. The entries for absent pages are arbitrary.
+// sumsOf returns a block's page checksums by part. The entries for absent pages are arbitrary. The
+// result is valid until the lock is released.
 func (idx *index) sumsOf(b *block) []uint64 {
 	parts := idx.namespaceOf(b).numParts
-	return idx.sums[parts].Row(b.sums, parts)
+	return idx.sums[parts].At(b.sums)
 }
 
 // describePage returns the Page by which a driver identifies a stored page. It leaves out the key,

@@ -47,6 +47,8 @@ type flow struct {
 
 	keepCorrupt    bool // do not discard a stored page whose read fails
 	discardedPages int  // stored pages discarded after a failed read
+
+	repeatsBlocks bool // two of its rows have waited for the same transfer
 }
 
 // waiter identifies the flow and row that wait for a transfer.

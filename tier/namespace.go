@@ -93,6 +93,9 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 			n.windowBlocks = max(n.windowBlocks, int(p.LastBlocks))
 		}
 	}
+
+	// A longer window is valid, but covers every prompt anyway. This limits the walks along a chain.
+	n.windowBlocks = min(n.windowBlocks, paging.MaxCallBlocks)
 	n.countedPart = n.attentionParts().PartAt(0)
 	return n
 }

@@ -77,7 +77,6 @@ func (f *fetch) planWithPeersLocked() {
 		localRows = f.plannedRows
 	}
 
-	f.peerParts = make([]paging.PartSet, len(f.rows))
 	var local [locateBatchSize]paging.PartSet
 	var sawMissingBlock, prefixEnded bool
 	for start := localRows; start < len(f.rows) && !prefixEnded; start += locateBatchSize {
@@ -87,6 +86,9 @@ func (f *fetch) planWithPeersLocked() {
 		}
 
 		f.h.mu.Unlock()
+		if f.peerParts == nil {
+			f.peerParts = make([]paging.PartSet, len(f.rows)) // up to 32 MiB, so not under the lock
+		}
 		remote := f.peerParts[start : start+len(hashes)]
 		f.locateRows(start, remote)
 		for i := range hashes {

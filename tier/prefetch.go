@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"container/list"
 	"context"
 	"slices"
 	"time"
@@ -52,6 +53,7 @@ type PrefetchHandle struct {
 	ended  chan struct{} // closed when loading has ended
 
 	// Guarded by the indexLock.
+	owned    list.List  // the *block of each timed pin that Cancel would end
 	pinned   []blockRef // per admitted block; zero if the block needs no page
 	reported []bool     // per admitted block: whether it has been added to ready
 	ready    []int      // indexes of resident blocks that Next has not returned yet
@@ -226,6 +228,9 @@ func (p *PrefetchHandle) loadLocked(l *loader) {
 		}
 	}
 
+	// Callers keep a finished handle until its deadline, so it must hold no more than its pins.
+	p.pinned, p.reported = nil, nil
+
 	// Release the fetch's own pins. The timed pins keep the loaded blocks resident.
 	l.releaseLocked()
 	l.ns.tenant.prefetches--
@@ -271,10 +276,8 @@ func (p *PrefetchHandle) Cancel() {
 	p.h.mu.Lock()
 	defer p.h.mu.Unlock()
 
-	pinned := p.pinned
-	p.pinned = nil
-	for _, ref := range pinned {
-		p.unpinLocked(ref)
+	for p.owned.Len() > 0 {
+		p.h.retention.endPrefetch(p.target, p.owned.Front().Value.(*block), &p.h.metrics.PrefetchWasted)
 		p.h.mu.maybeYield(4 * lookupCost)
 	}
 }

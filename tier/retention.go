@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"container/list"
 	"math"
 	"time"
 
@@ -240,7 +241,15 @@ type timedPin struct {
 	until   uint32          // Unix seconds
 	bytes   int64           // charged to the tenant
 	owner   *PrefetchHandle // for a prefetch
+	entry   *list.Element   // in owner.owned
 	counted bool            // counted in Metrics.PrefetchBlocks
+}
+
+// disown removes the pin from its owner's list, if it has an owner.
+func (p timedPin) disown() {
+	if p.owner != nil {
+		p.owner.owned.Remove(p.entry)
+	}
 }
 
 func newTimedPins(c *catalog) timedPins {
@@ -263,6 +272,11 @@ func (t *timedPins) set(l *level, b *block, pin timedPin) {
 		l.copyOf(b).flags |= prefetched
 	}
 
+	old.disown()
+	if pin.owner != nil {
+		pin.entry = pin.owner.owned.PushBack(b)
+	}
+
 	t.byCopy[copyKey{b.id, l}] = pin
 	t.bytes[l.shareOf(b)] += pin.bytes - old.bytes
 	t.totalBytes += pin.bytes - old.bytes
@@ -273,6 +287,7 @@ func (t *timedPins) set(l *level, b *block, pin timedPin) {
 func (t *timedPins) remove(l *level, b *block) timedPin {
 	pin, held := t.get(l, b)
 	if held {
+		pin.disown()
 		delete(t.byCopy, copyKey{b.id, l})
 		t.bytes[l.shareOf(b)] -= pin.bytes
 		t.totalBytes -= pin.bytes

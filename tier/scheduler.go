@@ -234,6 +234,9 @@ func (s *scheduler) submitLocked(w waiter, t *transfer) {
 func (s *scheduler) joinLocked(w waiter, to *level, b *block, parts paging.PartSet) {
 	for t := s.firstArrivingLocked(to, b); t != nil; t = t.next {
 		if parts.Has(t.part) && !slices.Contains(t.waiters, w) {
+			if slices.ContainsFunc(t.waiters, func(other waiter) bool { return other.flow == w.flow }) {
+				w.flow.repeatsBlocks = true
+			}
 			s.addWaiterLocked(w, t)
 		}
 	}

@@ -267,7 +267,8 @@ func (f *fetch) countHitsLocked(tiers []paging.Tier) {
 	}
 }
 
-// countMissesLocked counts the misses of one read, except for those that a lookup has just counted.
+// countMissesLocked counts the misses of one read, except for those that a lookup has just counted. It
+// releases the lock periodically.
 func (f *fetch) countMissesLocked(req *FetchRequest, misses []paging.MissRange, isLookup bool) {
 	h, n := f.h, f.ns
 	hasPositions := req.Mode == ModePrefix && n.hasPositions
@@ -287,6 +288,7 @@ func (f *fetch) countMissesLocked(req *FetchRequest, misses []paging.MissRange, 
 	alreadyCounted, total, isNewPrompt := 0, 0, false
 	absent := make([]paging.MissRange, 0, 4)
 	for i, miss := range misses {
+		h.mu.maybeYield(lookupCost)
 		key := h.catalog.index.hash(n.num, &hashes[miss.Block])
 		alreadyCounted = max(alreadyCounted, h.lookupMisses.find(key, now, !isLookup))
 

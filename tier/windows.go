@@ -2,6 +2,7 @@ package tier
 
 import (
 	"iter"
+	"math"
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
@@ -30,10 +31,15 @@ import (
 // the conversation's next request sets them again.
 //
 // Layouts in which every part has a window are not tracked. Their interior blocks would disappear
-// entirely, and with them the evidence of a branch. Guarded by the indexLock.
+// entirely, and with them the evidence of a branch.
+//
+// Guarded by the indexLock. A tenant chooses the length of its windows, so every walk over blocks
+// releases the lock periodically.
 type windowTracker struct {
-	catalog *catalog
-	ends    map[chainKey]chainEnds
+	mu        *indexLock
+	catalog   *catalog
+	ends      map[chainKey]chainEnds
+	endBlocks int // in all windows of ends
 }
 
 // pass notes that a request has the first end blocks of a chain. blocks yields some of them, last to
@@ -109,19 +115,33 @@ func (w *windowTracker) withProtection(n *namespace, blocks iter.Seq[*block]) it
 	}
 }
 
-// recordLink takes back the spare pages before b, if b has just made its parent a branch point.
-func (w *windowTracker) recordLink(n *namespace, b *block) {
+// recordLinks takes back the spare pages before each of a write's blocks whose parent is a branch point.
+func (w *windowTracker) recordLinks(n *namespace, blocks []blockRef) {
 	index := w.catalog.index
-	ancestor := index.resolve(b.parent)
-	if ancestor == nil || !ancestor.has(forked) {
-		return
-	}
 
-	start := n.roundToPrefix(int(ancestor.position)+1) - n.keptBlocks()
-	for ancestor != nil && int(ancestor.position) >= start {
-		ancestor.flags |= beforeBranch
-		w.setInterior(ancestor, false)
-		ancestor = index.resolve(ancestor.parent)
+	// The windows before two forks may overlap, so each walk resumes where the previous one has ended.
+	// Otherwise a chain that forks at every block would cost its length times that of the window.
+	var next blockRef
+	walkedFrom := math.MaxInt
+	for b := range w.resolveBackward(blocks) {
+		fork := index.resolve(b.parent)
+		if fork == nil || !fork.has(forked) {
+			continue
+		}
+		if int(fork.position) < walkedFrom {
+			next = fork.ref()
+		}
+
+		start := n.roundToPrefix(int(fork.position)+1) - n.keptBlocks()
+		ancestor := index.resolve(next)
+		for ancestor != nil && int(ancestor.position) >= start {
+			ancestor.flags |= beforeBranch
+			w.setInterior(ancestor, false)
+			next, walkedFrom = ancestor.parent, int(ancestor.position)
+
+			w.mu.maybeYield(lookupCost)
+			ancestor = index.resolve(next)
+		}
 	}
 }
 
@@ -212,6 +232,11 @@ type chainEnds struct {
 const (
 	maxChainKeys     = 1024
 	maxWindowsPerKey = 64
+
+	// The tracker remembers this many blocks of one window, and of all together (8 MiB). The blocks that it
+	// forgets keep their window pages until a later request passes them.
+	maxWindowBlocks = 1 << 14
+	maxEndBlocks    = 1 << 20
 )
 
 // recordWrite notes that parts of consecutive blocks of prompt p, which may be nil, are being written
@@ -228,9 +253,8 @@ func (w *windowTracker) recordWrite(
 	if !parts.Overlaps(n.windowedParts) {
 		return
 	}
-	index := w.catalog.index
 	if p != nil {
-		for b := range index.resolveBackward(blocks) {
+		for b := range w.resolveBackward(blocks) {
 			w.keepForPrompt(n, b, p)
 		}
 	}
@@ -252,18 +276,21 @@ func (w *windowTracker) recordWrite(
 
 	blocks = slices.Concat(w.takeEnd(startKey, parent), blocks)
 	end = n.roundToPrefix(end)
-	w.slide(n, index.resolveBackward(blocks), end)
+	w.slide(n, w.resolveBackward(blocks), end)
 
-	lastWindow := slices.DeleteFunc(blocks, func(ref blockRef) bool {
-		b := index.resolve(ref)
-		return b == nil || int(b.position) < end-n.keptBlocks()
-	})
+	var lastWindow []blockRef
+	for b := range w.resolveBackward(blocks) {
+		if int(b.position) >= end-n.keptBlocks() && len(lastWindow) < maxWindowBlocks {
+			lastWindow = append(lastWindow, b.ref())
+		}
+	}
+	slices.Reverse(lastWindow)
 	w.addEnd(endKey, lastWindow)
 
 	// An exclusive engine saves each window that it has kept for later requests, long after the request that
 	// computed it. So its next write is no reply that slides past this one, even if it continues the chain.
 	if n.hasExclusiveEngine() {
-		for b := range index.resolveBackward(lastWindow) {
+		for b := range w.resolveBackward(lastWindow) {
 			w.keep(b)
 		}
 	}
@@ -281,6 +308,7 @@ func (w *windowTracker) takeEnd(key chainKey, parent blockRef) (continued []bloc
 		}
 		continued = ends.windows[i]
 		ends.windows = slices.Delete(ends.windows, i, i+1)
+		w.endBlocks -= len(continued)
 
 	case ends.chains == 1:
 		// Without parents, the chains cannot be told apart until the last of them has been continued.
@@ -292,6 +320,9 @@ func (w *windowTracker) takeEnd(key chainKey, parent blockRef) (continued []bloc
 		w.ends[key] = ends
 	} else {
 		delete(w.ends, key)
+		for _, window := range ends.windows {
+			w.endBlocks -= len(window)
+		}
 	}
 	return continued
 }
@@ -300,24 +331,29 @@ func (w *windowTracker) takeEnd(key chainKey, parent blockRef) (continued []bloc
 func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
 	// Bound the map by clearing it. The only cost is that the forgotten chains keep their window
 	// pages until their next request.
-	if w.ends == nil || len(w.ends) >= maxChainKeys {
+	if w.ends == nil || len(w.ends) >= maxChainKeys || w.endBlocks+len(lastWindow) > maxEndBlocks {
 		w.ends = make(map[chainKey]chainEnds)
+		w.endBlocks = 0
 	}
 
 	ends := w.ends[key]
 	ends.chains++
 	if len(ends.windows) == maxWindowsPerKey {
+		w.endBlocks -= len(ends.windows[0])
 		ends.windows = slices.Delete(ends.windows, 0, 1)
 	}
 	ends.windows = append(ends.windows, slices.Clone(lastWindow))
+	w.endBlocks += len(lastWindow)
 	w.ends[key] = ends
 }
 
-// resolveBackward yields those of the blocks that still exist, last to first.
-func (idx *index) resolveBackward(refs []blockRef) iter.Seq[*block] {
+// resolveBackward yields those of the blocks that still exist, last to first. It releases the lock
+// periodically.
+func (w *windowTracker) resolveBackward(refs []blockRef) iter.Seq[*block] {
 	return func(yield func(*block) bool) {
 		for _, ref := range slices.Backward(refs) {
-			b := idx.resolve(ref)
+			w.mu.maybeYield(lookupCost)
+			b := w.catalog.index.resolve(ref)
 			if b != nil && !yield(b) {
 				return
 			}

@@ -97,21 +97,30 @@ func (f *fetch) revealedBranchLocked() int {
 	return branch
 }
 
-// trackWindowsLocked reports a write of prompt p, which may be nil, to the windowTracker.
+// trackWindowsLocked reports a write of prompt p, which may be nil, to the windowTracker. It releases
+// the lock periodically.
 func (res *Reservation) trackWindowsLocked(req *ReserveRequest, out []paging.Outcome, p *prompts.Prompt[blockRef]) {
 	h, n := res.h, res.ns
 	if n.windowedParts.IsEmpty() || IsPartialHash(&req.Hashes[len(req.Hashes)-1]) {
 		return
 	}
 
+	// The table may reuse the prompt's entry while the lock is released.
+	if p != nil {
+		p = new(*p)
+	}
+	parent := res.parentLocked(req)
+
+	// A block counts only at its own position, so a call cannot multiply the work by repeating a hash.
 	blocks := make([]blockRef, len(res.rows))
 	for i := range res.rows {
-		blocks[i] = res.rows[i].block
+		h.mu.maybeYield(lookupCost)
+		if b := h.catalog.index.resolve(res.rows[i].block); b != nil && int(b.position) == res.first+i {
+			blocks[i] = b.ref()
+		}
 	}
-	for b := range h.catalog.index.resolveBackward(blocks) {
-		h.windows.recordLink(n, b)
-	}
-	h.windows.recordWrite(n, res.first, res.parts, res.parentLocked(req), blocks, p)
+	h.windows.recordLinks(n, blocks)
+	h.windows.recordWrite(n, res.first, res.parts, parent, blocks, p)
 
 	// An engine offers stored blocks again after a hit in its own cache, and may give no other sign of it.
 	storedRows := slices.IndexFunc(out, func(o paging.Outcome) bool { return o != paging.OutcomeExists })

@@ -126,5 +126,5 @@ torture: ## Run the randomized and crash tests for hours, with the race detector
 FUZZTIME ?= 2m
 
 fuzz: ## Fuzz the gRPC services and the router API of a running node, for FUZZTIME each
-	$(GO) test ./server -run '^$$' -fuzz '^FuzzServices$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x
+	$(GO) test -tags invariants ./server -run '^$$' -fuzz '^FuzzServices$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x
 	$(GO) test ./server -run '^$$' -fuzz '^FuzzRouterAPI$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x

@@ -89,6 +89,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 
 	resp.RefusedBlocks = uint32(handle.refusedBlocks)
 	if handle.admittedBlocks == 0 {
+		handle.discardProgress(ctx)
 		return resp, nil
 	}
 
@@ -98,6 +99,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	loading = true
 	a.mgr.workers.Go(func() {
 		a.prefetches.trackProgress(ctx, p, a.outbox.signal)
+		handle.discardProgress(ctx)
 		budget.Release(tenant, inFlightBytes)
 		quota.release(costPages)
 	})
@@ -128,7 +130,7 @@ type multiDevicePrefetch struct {
 	handles                       []*tier.PrefetchHandle
 	admittedBlocks, refusedBlocks int // each is the maximum over the handles
 
-	// Used only by awaitProgress.
+	// Used only by awaitProgress and discardProgress.
 	finished int     // number of handles that are done
 	arrivals []uint8 // per block: handles that have reported it
 	reason   paging.Reason
@@ -185,6 +187,15 @@ func (g *multiDevicePrefetch) awaitProgress(
 		}
 	}
 	return ready, g.finished == len(g.handles), g.reason, nil
+}
+
+// discardProgress frees the per-block state of a prefetch that has ended. The prefetch stays in its table until
+// its deadline, but no longer counts against the tenant's bookkeeping quota.
+func (g *multiDevicePrefetch) discardProgress(ctx context.Context) {
+	g.arrivals = nil
+	for _, handle := range g.handles {
+		_, _, _, _ = handle.Next(ctx) // neither waits nor fails once loading has ended
+	}
 }
 
 // cancel cancels the prefetch on every device.

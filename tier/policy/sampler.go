@@ -1,6 +1,9 @@
 package policy
 
-import "math/bits"
+import (
+	"hash/maphash"
+	"math/bits"
+)
 
 // sampler estimates, for each class of blocks (see hitDensity), the probability of reuse by age. Age
 // is the time since a block's last use, in ticks.
@@ -252,9 +255,12 @@ func (s *sampler) rebuild(size int) {
 // The remaining methods implement sampler.index, a hash table with linear probing that is at most
 // half full.
 
+// probeSeed keeps a client, which chooses the keys, from giving them all one home slot. It affects no decision.
+var probeSeed = maphash.MakeSeed()
+
 // homeSlot returns the position at which the probe for a key starts.
 func (s *sampler) homeSlot(keyHash uint64) uint32 {
-	return uint32(keyHash>>24) & uint32(len(s.index)-1)
+	return uint32(maphash.Comparable(probeSeed, keyHash)) & uint32(len(s.index)-1)
 }
 
 // find returns the position of a key in the index or, if it is absent, the free position for it.

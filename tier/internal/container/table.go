@@ -6,11 +6,11 @@ import "reflect"
 // tableChunkBits makes a table grow by 1,024 rows at a time.
 const tableChunkBits = 10
 
-// Table is the slab allocator behind the index and the levels. It allocates rows of a fixed number
-// of values and identifies them by dense numbers, starting at 1. Rows never move, and growth never
+// Table is the slab allocator behind the index and the levels. It allocates rows of one value
+// each, and identifies them by dense numbers, starting at 1. Rows never move, and growth never
 // copies them. If T has no pointers, the garbage collector does not scan the table.
 //
-// Every call must pass the same width. The zero value is ready to use.
+// The zero value is ready to use.
 type Table[T any] struct {
 	chunks [][]T
 	free   []uint32
@@ -18,7 +18,7 @@ type Table[T any] struct {
 }
 
 // Alloc returns an unused row. A reused row keeps its previous contents.
-func (t *Table[T]) Alloc(width int) uint32 {
+func (t *Table[T]) Alloc() uint32 {
 	if n := len(t.free); n > 0 {
 		row := t.free[n-1]
 		t.free = t.free[:n-1]
@@ -27,7 +27,7 @@ func (t *Table[T]) Alloc(width int) uint32 {
 
 	t.Last++
 	if int(t.Last>>tableChunkBits) == len(t.chunks) {
-		t.chunks = append(t.chunks, make([]T, width<<tableChunkBits))
+		t.chunks = append(t.chunks, make([]T, 1<<tableChunkBits))
 	}
 	return t.Last
 }
@@ -35,13 +35,7 @@ func (t *Table[T]) Alloc(width int) uint32 {
 // Release makes a row available for reuse.
 func (t *Table[T]) Release(row uint32) { t.free = append(t.free, row) }
 
-// Row returns the values of a row.
-func (t *Table[T]) Row(row uint32, width int) []T {
-	start := int(row&(1<<tableChunkBits-1)) * width
-	return t.chunks[row>>tableChunkBits][start : start+width]
-}
-
-// At returns the value in a row of a table of width 1.
+// At returns the value in a row.
 func (t *Table[T]) At(row uint32) *T {
 	return &t.chunks[row>>tableChunkBits][row&(1<<tableChunkBits-1)]
 }
