@@ -6,10 +6,14 @@ This is an ordinary OpenAI client. The server needs --enable-prompt-tokens-detai
 from __future__ import annotations
 
 import argparse
+import re
 import sys
+import urllib.parse
 from pathlib import Path
 
 import openai
+
+LOOPBACK = re.compile(r"localhost|127\.[\d.]+|0\.0\.0\.0|::1?")
 
 
 def main() -> None:
@@ -19,7 +23,11 @@ def main() -> None:
     args = parser.parse_args()
 
     text = (Path(__file__).parents[1] / "LICENSE").read_text()[:4000]
-    client = openai.OpenAI(base_url=args.url, api_key="unused")
+
+    # The client would send even a local request to http_proxy.
+    is_local = LOOPBACK.fullmatch(urllib.parse.urlsplit(args.url).hostname or "")
+    http_client = openai.DefaultHttpxClient(trust_env=not is_local)
+    client = openai.OpenAI(base_url=args.url, api_key="unused", http_client=http_client)
     try:
         reply = client.chat.completions.create(
             model=client.models.list().data[0].id,

@@ -9,6 +9,7 @@ import statistics
 import subprocess
 import sys
 import time
+import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
@@ -18,6 +19,9 @@ from model import NAME
 import kvtier
 
 WAIT_SECONDS = 120.0
+
+# The demos' servers are all on this machine, but urlopen would send their requests to http_proxy.
+open_local = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
 def new_parser(description: str | None) -> argparse.ArgumentParser:

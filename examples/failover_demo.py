@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import transformers
-from demo import WAIT_SECONDS, Node, wait_until
+from demo import WAIT_SECONDS, Node, open_local, wait_until
 from migration_demo import Engine, complete, parse_arguments
 from model import checkpoint, long_prompt
 from proxy import Proxy, site_config
@@ -48,7 +48,7 @@ def stream(url: str, session: str, body: dict[str, Any]) -> Events:
     """Yield the events of a greedy reply."""
     body = body | {"temperature": 0, "ignore_eos": True, "stream": True, "stream_options": {"include_usage": True}}
     headers = {"Content-Type": "application/json", "X-Session-ID": session}
-    with urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers), timeout=600) as lines:
+    with open_local(urllib.request.Request(url, json.dumps(body).encode(), headers), timeout=600) as lines:
         yield from (json.loads(line.removeprefix(b"data:")) for line in lines if line.startswith(b"data: {"))
 
 
@@ -123,7 +123,7 @@ def sessions_on(engine: Engine, model: str) -> Generator[str, None, None]:
     for number in range(1000):
         session = f"session-{number}"
         query = urllib.parse.urlencode({"model": model, "session": session})
-        with urllib.request.urlopen(f"http://{engine.node.http}/route?{query}", timeout=WAIT_SECONDS) as response:
+        with open_local(f"http://{engine.node.http}/route?{query}", timeout=WAIT_SECONDS) as response:
             url = json.load(response)["url"]
         if url == f"http://{engine.address}":
             yield session

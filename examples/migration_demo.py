@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from demo import Node, wait_until
+from demo import Node, open_local, wait_until
 from model import NAME, checkpoint, long_prompt
 from proxy import Proxy, accepts_connections, reserve_address, site_config
 from vllm_demo import BLOCK_TOKENS, ENVIRONMENT
@@ -98,7 +98,7 @@ def complete(
     request = urllib.request.Request(f"{url}/v1/completions", json.dumps(fields).encode(), headers)
 
     tokens: list[int] = []
-    with urllib.request.urlopen(request, timeout=600) as response:
+    with open_local(request, timeout=600) as response:
         for event in (json.loads(line.removeprefix(b"data:")) for line in response if line.startswith(b"data: {")):
             if "error" in event:
                 sys.exit(f"a request failed: {event['error']}")

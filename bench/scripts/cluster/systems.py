@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 import time
-import urllib.request
 from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,6 +25,7 @@ from cluster.cases import MODELS, MOONCAKE_WATERMARKS, Scenario
 from cluster.engine import Engine
 from cluster.workload import scale_of
 from kvtier._integration import saver
+from kvtier._util.proxies import open_url
 from kvtier.vllm import windows
 
 DRAIN_TIMEOUT_SECONDS = 15 * 60
@@ -42,7 +42,7 @@ DECISION_METRICS = (
 
 def read_metrics(address: str) -> Counter[str]:
     """Return a server's Prometheus samples, by name and labels."""
-    with urllib.request.urlopen(f"http://{address}/metrics", timeout=WAIT_SECONDS) as response:
+    with open_url(f"http://{address}/metrics", timeout=WAIT_SECONDS) as response:
         samples = (line.rpartition(" ") for line in response.read().decode().splitlines() if line[:1].isalpha())
         return Counter({name: float(value) for name, _, value in samples})
 

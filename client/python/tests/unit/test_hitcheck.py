@@ -5,10 +5,14 @@ engine_vllm_check.py and engine_sglang_check.py test it on real servers.
 
 from __future__ import annotations
 
+import http.server
 import itertools
+import re
 import socket
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import pytest
 
@@ -86,3 +90,49 @@ def test_unreachable_engine_is_inconclusive(url: str, capsys: pytest.CaptureFixt
         closed.bind(("127.0.0.1", 0))
         assert check.main(["--engine", url.replace("PORT", str(closed.getsockname()[1]))]) == Verdict.INCONCLUSIVE
     assert capsys.readouterr().out.startswith("inconclusive: cannot call")
+
+
+@pytest.fixture
+def proxied_urls(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """Set http_proxy to a proxy that refuses every request, and yield the URLs that it receives."""
+    urls = []
+
+    class Refuser(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            urls.append(self.path)
+            self.send_error(403)
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Refuser) as proxy:
+        monkeypatch.setenv("http_proxy", f"http://user:password@127.0.0.1:{proxy.server_port}")
+        monkeypatch.setenv("no_proxy", "")
+        thread = threading.Thread(target=proxy.serve_forever, kwargs={"poll_interval": 0.01})
+        thread.start()
+        yield urls
+        proxy.shutdown()
+        thread.join()
+
+
+@pytest.mark.parametrize(
+    "host", ["127.0.0.1", "127.3.2.1", "127.1", "LocalHost", "0.0.0.0", "[::1]", "[::ffff:127.0.0.1]"]
+)
+def test_local_engine_is_called_directly(
+    host: str, proxied_urls: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        check.main(["--engine", f"http://{host}:{closed.getsockname()[1]}", "--api-key", "secret"])
+    assert proxied_urls == []
+    assert "proxy" not in capsys.readouterr().out
+
+
+def test_remote_engine_is_called_through_the_proxy(proxied_urls: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert check.main(["--engine", "http://192.0.2.1:8000"]) == Verdict.INCONCLUSIVE
+    assert proxied_urls == ["http://192.0.2.1:8000/v1/models"]
+    assert "through the proxy 127.0.0.1:" in capsys.readouterr().out
+
+
+def test_documented_local_requests_bypass_proxies() -> None:
+    root = next(parent for parent in Path(__file__).parents if (parent / "go.mod").exists())
+    for page in (root / "docs").rglob("*.md"):
+        for command in re.findall(r"curl .*(?:127\.0\.0\.1|localhost).*", page.read_text().replace("\\\n", "")):
+            assert "--noproxy" in command, page

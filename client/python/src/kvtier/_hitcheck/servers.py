@@ -21,6 +21,7 @@ from kvtier._hitcheck.compare import (
     InconclusiveError,
     random_tokens,
 )
+from kvtier._util.proxies import open_url, proxy_for
 
 # Seconds.
 _CALL_TIMEOUT = 60.0
@@ -80,23 +81,29 @@ class Endpoint:
     ) -> str:
         """Post body as JSON, or get the path if there is none. Returns the reply's text."""
         data = None if body is None else json.dumps(body).encode()
+        target, proxy_advice = self.url + path, ""
         try:
+            if proxy := proxy_for(self.url):
+                target += f" through the proxy {proxy}"
+                proxy_advice = " (to bypass the proxy, add the engine's host to no_proxy)"
+
             request = urllib.request.Request(self.url + path, data, {"Content-Type": "application/json"})
             for name, value in (headers or {}).items():
                 request.add_header(name, value)
             if key := self._admin_key if as_admin else self._api_key:
                 request.add_unredirected_header("Authorization", f"Bearer {key}")
-            with urllib.request.urlopen(request, timeout=timeout) as response:
+            with open_url(request, timeout) as response:
                 return str(response.read().decode(errors="replace"))
         except urllib.error.HTTPError as e:
             with e:
                 detail = " ".join(e.read(500).decode(errors="replace").split())
             if e.code in (401, 403):
                 detail = f"pass the engine's key with {'--admin-api-key' if as_admin else '--api-key'}"
-            raise StatusError(f"{self.url}{path} answered with status {e.code}: {detail}", e.code) from None
+            raise StatusError(f"{target} answered with status {e.code}: {detail}{proxy_advice}", e.code) from None
         except (OSError, ValueError, http.client.HTTPException) as e:
             cause = getattr(e, "reason", e)
-            raise InconclusiveError(f"cannot call {self.url}{path} ({cause}): is the engine running there?") from None
+            message = f"cannot call {target} ({cause}): is the engine running there?{proxy_advice}"
+            raise InconclusiveError(message) from None
 
     def has_path(self, path: str) -> bool:
         """Return whether the server has a path that takes only POST, without invoking it."""
