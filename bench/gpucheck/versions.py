@@ -30,6 +30,8 @@ def _find_problem(found, args):
     import torch
 
     found |= {"torch": torch.__version__, "torch_cuda": torch.version.cuda}
+    if torch.version.hip:
+        found["torch_hip"] = torch.version.hip
     problem = "" if args.rehearse else find_driver_problem(found)
     if problem:
         return problem
@@ -54,6 +56,8 @@ def _find_problem(found, args):
 
 def find_driver_problem(found):
     """Add the driver's CUDA version to found, and return why PyTorch cannot use that driver, or ""."""
+    if "torch_hip" in found:
+        return "this check needs NVIDIA GPUs: on AMD, start the engine and run python -m kvtier.check --engine URL"
     try:
         major, minor = contexts.driver_version()
     except OSError as e:

@@ -81,6 +81,10 @@ def test_driver_must_fit_pytorch(
     assert problem in found if problem else not found
 
 
+def test_amd_is_referred_to_the_check_of_hits(run: Any) -> None:
+    assert "kvtier.check --engine" in run.versions.find_driver_problem({"torch_cuda": None, "torch_hip": "7.0"})
+
+
 def test_unsupported_vllm_ends_the_check_at_once(tmp_path: Path) -> None:
     (tmp_path / "vllm-0.20.1.dist-info").mkdir()
     (tmp_path / "vllm-0.20.1.dist-info/METADATA").write_text("Name: vllm\nVersion: 0.20.1\n")

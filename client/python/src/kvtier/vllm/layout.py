@@ -114,10 +114,11 @@ def stored_groups(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> li
     if vllm_config.model_config.runner_type == "pooling" and parallel.pipeline_parallel_size > 1:
         raise IncompatibleError("vLLM can drop the reports of a pooling model's pipeline stages: use a single stage")
     if kv_cache_config.kv_cache_layout not in CONTIGUOUS_LAYOUTS:
-        raise IncompatibleError(
-            f"KV cache layout is {kv_cache_config.kv_cache_layout}: set VLLM_KV_CACHE_LAYOUT to one of "
-            f"{', '.join(CONTIGUOUS_LAYOUTS)}"
-        )
+        advice = f"set VLLM_KV_CACHE_LAYOUT to one of {', '.join(CONTIGUOUS_LAYOUTS)}"
+        if current_platform.is_rocm():
+            # With its shuffled cache, AITER's attention accepts a contiguous layout, and then crashes in decoding.
+            advice = "unset VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT and VLLM_KV_CACHE_LAYOUT"
+        raise IncompatibleError(f"KV cache layout is {kv_cache_config.kv_cache_layout}: {advice}")
     if kv_cache_config.host_group_ids:
         raise IncompatibleError("this connector does not support HiSparse")
 

@@ -212,6 +212,10 @@ def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch:
     object.__setattr__(unsupported_caches, "kv_cache_layout", "BHLNC")
     with pytest.raises(kvtier.IncompatibleError, match="BHLNC"):
         stored_groups(config, unsupported_caches)
+    with monkeypatch.context() as on_amd:
+        on_amd.setattr("kvtier.vllm.layout.current_platform.is_rocm", lambda: True)
+        with pytest.raises(kvtier.IncompatibleError, match="unset VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT"):
+            stored_groups(config, unsupported_caches)
 
     (group,) = caches.kv_cache_groups
     prefix_lm = dataclasses.replace(group, kv_cache_spec=dataclasses.replace(group.kv_cache_spec, non_causal=True))
