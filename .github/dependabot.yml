@@ -7,7 +7,9 @@ updates:
     groups:
       go:
         patterns: ["*"]
-        exclude-patterns: [google.golang.org/grpc]  # see "Upgrading grpc-go"
+        exclude-patterns:
+          - google.golang.org/grpc  # see "Upgrading grpc-go"
+          - github.com/hashicorp/raft-wal  # "go get" of 0.4.2 fails on go-metrics/compat, which would block the group
   - package-ecosystem: pip
     directories: [/client/python, /docs]
     schedule: {interval: weekly}

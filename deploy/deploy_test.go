@@ -140,6 +140,9 @@ func TestReleaseFiles(t *testing.T) {
 	}
 	expectOutput(t, "appVersion: "+version, "helm", "show", "chart", "../dist/kvtier-"+version+".tgz")
 	expectOutput(t, "LICENSE", "python3", "-m", "zipfile", "-l", "../dist/kvtier-"+version+"-py3-none-any.whl")
+	expectOutput(t, "SIL OPEN FONT LICENSE", "cat", "../dist/THIRD_PARTY_NOTICES")
+	expectOutput(t, "freetype under the FreeType License", "cat", "../dist/THIRD_PARTY_NOTICES")
+	expectOutput(t, "pkg:pypi/grpcio@", "cat", "../dist/kvtier_"+version+"_python-image.spdx.json")
 
 	for arch, elfMachine := range map[string]string{"amd64": "X86-64", "arm64": "AArch64"} {
 		dir, base := unpackArchive(t, arch), "../dist/kvtier_"+version+"_linux_"+arch

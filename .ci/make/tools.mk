@@ -45,9 +45,11 @@ $(PYENV)/ready: client/python/pyproject.toml $(PYTHON_PINS)
 	touch $@
 
 # hatchling and editables build the editable package.
-python-pins: $(TOOLS)/uv/ready ## Pin the newest Python packages for the tests and linters
+python-pins: $(TOOLS)/uv/ready ## Pin the newest Python packages for the tests, the linters and the init image
 	printf 'hatchling\neditables\n' | $(TOOLS)/uv/bin/uv pip compile -q --upgrade --universal --python-version 3.10 \
 		--no-annotate --custom-compile-command 'make $@' -o $(PYTHON_PINS) --extra dev client/python/pyproject.toml -
+	echo packaging | $(TOOLS)/uv/bin/uv pip compile -q --upgrade --python-version 3.10 --no-emit-package numpy \
+		--no-annotate --custom-compile-command 'make $@' -o client/python/requirements-image.txt client/python/pyproject.toml -
 
 $(TOOLS)/buf: .ci/tools/go.mod
 	GOBIN=$(CURDIR)/$(TOOLS) $(GO) install -modfile=.ci/tools/go.mod tool
@@ -86,7 +88,7 @@ $(SEAWEED)/ready:
 
 K8S_DEBS := buildah curl mmdebstrap iproute2 iptables openssl debian-archive-keyring
 
-$(K8S_ROOTS)/ready: deploy/testdata/fetch-roots.sh client/python/pyproject.toml
+$(K8S_ROOTS)/ready: deploy/testdata/fetch-roots.sh client/python/pyproject.toml client/python/requirements-image.txt
 	.ci/need-packages $(K8S_DEBS)
 	PYTHON=$(PYTHON) $< $(@D) client/python
 	touch $@

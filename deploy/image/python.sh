@@ -19,6 +19,7 @@ requirements=$(sed -n 's/^Requires-Dist: //p' "$dir"/kvtier-*.dist-info/METADATA
 platforms=(--platform "manylinux_2_28_$(uname -m)" --platform "manylinux2014_$(uname -m)")
 for version; do
 	"${install[@]}" --only-binary :all: --python-version "$version" "${platforms[@]}" \
+		--constraint "$package/requirements-image.txt" \
 		--target "$dir/kvtier-dependencies/$version" --requirement /dev/stdin packaging <<<"$requirements"
 done
 chmod -R a+rX "$dir"

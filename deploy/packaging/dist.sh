@@ -42,6 +42,11 @@ for target in amd64 arm64; do
 	tar --owner 0 --group 0 -czf "dist/kvtier_${RELEASE}_gpu-check_$target.tar.gz" -C "$work" gpu-check
 done
 
+# The init image has the same pinned packages for every Python version and architecture.
+deploy/image/python.sh client/python "$work/python-image" 3.12
+syft scan --quiet "dir:$work/python-image" --source-name kvtier-python --source-version "$RELEASE" \
+	-o "spdx-json=dist/kvtier_${RELEASE}_python-image.spdx.json"
+
 # The packages have the same binaries as the archives.
 cd dist
 for file in *.tar.gz *.tar; do

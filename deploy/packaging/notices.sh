@@ -31,6 +31,11 @@ licence_files() {
 
 		# FreeType's LICENSE only refers to the texts in this directory.
 		[[ ! -d $root/licenses ]] || found+=$'\n'$(find "$root/licenses" -type f)
+
+		# Embedded fonts have their own licence.
+		for file in "${dirs[@]/%//fonts/OFL.txt}"; do
+			[[ ! -f $file ]] || found+=$'\n'$file
+		done
 		while read -r file; do
 			printf '%s\t%s\n' "$module${file#"$root"}" "$file"
 		done <<<"$found"
@@ -39,6 +44,17 @@ licence_files() {
 
 echo 'kvtier contains the following software, unmodified. "go mod download MODULE@VERSION" fetches'
 echo 'the source code of each Go module, including those under the Mozilla Public License.'
+cat <<'EOF'
+
+kvtier uses github.com/golang/freetype under the FreeType License (FTL), and not under the GPL.
+This software is based in part on the work of the FreeType Team. Portions of this software are
+copyright (c) 2010 The FreeType Project (www.freetype.org). All rights reserved.
+
+github.com/go-analyze/charts embeds these fonts, under the SIL Open Font License 1.1 (OFL.txt below):
+  Noto Sans: Copyright 2015 Google Inc. All Rights Reserved.
+  Noto Sans Symbols: Copyright 2022 The Noto Project Authors (https://github.com/notofonts/symbols)
+  Roboto: Copyright 2011 The Roboto Project Authors (https://github.com/googlefonts/roboto-classic)
+EOF
 section Go "$("${GO:-go}" env GOROOT)/LICENSE"
 section uPlot server/api/console/static/uplot/LICENSE
 linked_packages | sort -u | licence_files | sort -u | while IFS=$'\t' read -r name file; do

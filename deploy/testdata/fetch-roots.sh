@@ -24,5 +24,6 @@ rm "$dir"/engine/usr/lib/python3.11/EXTERNALLY-MANAGED
 
 pip() { "${PYTHON:-python3}" -m pip --quiet --disable-pip-version-check "$@"; }
 pip wheel --no-deps --wheel-dir "$dir/wheels" "$package"
-pip download --python-version 3.11 --only-binary :all: --dest "$dir/wheels" "$dir"/wheels/kvtier-*.whl hatchling
+pip download --python-version 3.11 --only-binary :all: --constraint "$package/requirements-image.txt" \
+	--dest "$dir/wheels" "$dir"/wheels/kvtier-*.whl hatchling
 rm "$dir"/wheels/kvtier-*.whl
