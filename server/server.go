@@ -150,6 +150,9 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	if s.dir, err = datadir.Open(s.cfg.Dir); err != nil {
 		return fmt.Errorf("--dir: %w", err)
 	}
+	if err := s.dir.Restrict(); err != nil {
+		s.log.Warn("other local users may be able to read the data directory", "error", err)
+	}
 	if err := disks.CheckDefault(s.cfg); err != nil {
 		return fmt.Errorf("--dir: %w", err)
 	}

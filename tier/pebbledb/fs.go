@@ -221,8 +221,9 @@ func (fs *guardFS) Rename(oldname, newname string) error {
 	return fs.retryWrite(func() error { return fs.FS.Rename(oldname, newname) })
 }
 
+// MkdirAll creates private directories, because Pebble lets every user read its files.
 func (fs *guardFS) MkdirAll(dir string, perm os.FileMode) error {
-	return fs.retryWrite(func() error { return fs.FS.MkdirAll(dir, perm) })
+	return fs.retryWrite(func() error { return fs.FS.MkdirAll(dir, perm&0o700) })
 }
 
 func (fs *guardFS) Lock(string) (io.Closer, error) { return noLock{}, nil }

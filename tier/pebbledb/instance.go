@@ -9,7 +9,9 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/kvtier/kvtier/internal/private"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -51,6 +53,17 @@ const (
 // openTimeout bounds opening. Opening only replays a few small memtables, so it takes this long
 // only on a hung disk.
 const openTimeout = time.Minute
+
+// restrictDir makes an existing directory private. Releases up to 0.4 created it with mode 0755. A failure is no
+// reason to lose the cache, since some file systems have no modes and a parent may protect the files.
+func (d *DB) restrictDir() {
+	if vfs.Root(d.cfg.FS) != vfs.Default {
+		return // the path is not one of the operating system
+	}
+	if err := private.Restrict(d.cfg.Dir); err != nil {
+		d.cfg.Log.Warn("other local users may be able to read the database", "error", err)
+	}
+}
 
 // open opens an instance, and returns the same errors as Open. leaked is true if the instance was
 // abandoned while pebble.Open was still running.
@@ -100,6 +113,7 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 	var db *pebble.DB // only read after pebble.Open has returned
 	result := make(chan error, 1)
 	err = in.runAbandonable(stop, nil, func() (err error) {
+		d.restrictDir()
 		db, err = pebble.Open(d.cfg.Dir, opts)
 		result <- err
 		return err

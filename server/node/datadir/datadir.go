@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/private"
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 )
@@ -101,6 +102,21 @@ func (d *Dir) Path(name string) string { return filepath.Join(d.path, name) }
 func (d *Dir) Has(name string) bool {
 	_, err := os.Lstat(d.Path(name))
 	return !errors.Is(err, fs.ErrNotExist)
+}
+
+// Restrict keeps other users out of the node's entries, including those that this run does not open. The directory
+// itself keeps its mode, because it may hold the engines' sockets. It continues after an error.
+func (d *Dir) Restrict() error {
+	if d.path == "" {
+		return nil
+	}
+	entries, err := os.ReadDir(d.path)
+	for _, e := range entries {
+		if isOwnEntry(e.Name()) && e.Name() != "lost+found" {
+			err = errors.Join(err, private.Restrict(d.Path(e.Name())))
+		}
+	}
+	return err
 }
 
 // Close releases the lock.

@@ -135,7 +135,7 @@ func (d *directory) openDir(name string, create bool) (*os.File, error) {
 		if create && errors.Is(err, paging.ErrNotFound) {
 			dir, err = createDirAt(parent, element)
 		} else if create && err == nil {
-			shareWithGroup(parent, dir, 0o070) // in case its creator crashed before it could
+			setGroupAccess(parent, dir, 0o070) // in case its creator crashed before it could
 		}
 		_ = parent.Close()
 		if err != nil {
@@ -156,23 +156,53 @@ func createDirAt(parent *os.File, name string) (*os.File, error) {
 	if err != nil || openErr != nil {
 		return dir, openErr
 	}
-	shareWithGroup(parent, dir, 0o070)
+	setGroupAccess(parent, dir, 0o070)
 	if err := parent.Sync(); err != nil {
 		return nil, errors.Join(err, dir.Close())
 	}
 	return dir, nil
 }
 
-// shareWithGroup adds group permissions that the umask has removed from an entry, if its parent is setgid and
-// group-writable. Nodes with different users can then share the store.
-func shareWithGroup(parent, entry *os.File, permissions fs.FileMode) {
-	const shared = fs.ModeSetgid | 0o020
-	if info, err := parent.Stat(); err != nil || info.Mode()&shared != shared {
+// setGroupAccess corrects the permissions that the umask has given an entry.
+//
+// If its parent is setgid and group-writable, the group gets the given permissions, so that nodes with different
+// users can share the store. A group that cannot write both has no nodes, and loses all access: by default it is
+// the node's own group, to which the engines of all tenants belong.
+func setGroupAccess(parent, entry *os.File, permissions fs.FileMode) {
+	const groupWrite = 0o020
+	const shared = fs.ModeSetgid | groupWrite
+	parentInfo, parentErr := parent.Stat()
+	info, err := entry.Stat()
+	if parentErr != nil || err != nil || os.SameFile(parentInfo, info) { // the operator sets the root's mode
 		return
 	}
-	if info, err := entry.Stat(); err == nil && info.Mode()&permissions != permissions {
-		_ = entry.Chmod(info.Mode() | permissions) // a node that is denied access reports that
+
+	mode := info.Mode()
+	switch {
+	case parentInfo.Mode()&shared == shared:
+		mode |= permissions
+	case parentInfo.Mode()&mode&groupWrite == 0:
+		mode &^= 0o077
 	}
+	if mode != info.Mode() {
+		_ = entry.Chmod(mode) // only its owner may; a node that is denied access reports that
+	}
+}
+
+// correctAccess applies setGroupAccess to an existing entry of the root, which releases up to 0.4 left readable by
+// the node's group. That protects everything below it too. The caller's own operation reports any error.
+func (d *directory) correctAccess(name string, permissions fs.FileMode) {
+	if name = path.Clean(name); path.Dir(name) != "." || !fs.ValidPath(name) {
+		return
+	}
+	_ = d.inParent(name, false /* create */, func(root *os.File, base string) error {
+		entry, err := openAt(root, base, unix.O_RDONLY)
+		if err != nil {
+			return err
+		}
+		setGroupAccess(root, entry, permissions)
+		return entry.Close()
+	})
 }
 
 // inParent calls f with the directory that holds an object.
@@ -200,6 +230,7 @@ func (d *directory) Get(ctx context.Context, name string, offset, length int64) 
 		}
 		defer file.Close()
 
+		d.correctAccess(name, 0o060)
 		close(opened)
 		buffer := readBuffers.Get().(*[readBufferBytes]byte)
 		defer readBuffers.Put(buffer)
@@ -230,7 +261,7 @@ func (d *directory) Put(ctx context.Context, name string, data []byte) error {
 			return err
 		}
 
-		shareWithGroup(dir, file, 0o060)
+		setGroupAccess(dir, file, 0o060)
 		_, err = file.Write(data)
 		if err = errors.Join(err, file.Sync(), file.Close(), ctx.Err()); err == nil {
 			err = unix.Renameat(int(dir.Fd()), upload, int(dir.Fd()), base)
@@ -304,6 +335,9 @@ func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) e
 		var subdirs []string
 		next := pending[0]
 		err := d.do(ctx, func() (err error) {
+			if next == dir {
+				d.correctAccess(dir, 0o070)
+			}
 			objects, subdirs, err = d.readDir(next)
 
 			// A listing of the root may be of a prefix that belongs to someone else.
