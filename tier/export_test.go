@@ -2,6 +2,7 @@ package tier
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -174,6 +175,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 	policyEntries := make([]int, len(lvl.shares))
 	var pages, nonEmptyCopies int64
 	var bytesByState [ownershipCount]int64
+	priorityBytes := map[uint32]int64{}
 	for _, b := range blocks {
 		ns := catalog.index.namespaceOf(b)
 		blockCopy, share := lvl.copyOf(b), &counted[ns.tenant.num]
@@ -228,6 +230,9 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 		assertf(isListed || !mustBeListed, "%s is held by an engine, but does not go first", label)
 		assertf(!lvl.isOutgoing(b) || !blockCopy.has(inPolicy), "%s is outgoing, but in the policy", label)
 		bytesByState[b.state] += blockCopy.bytes()
+		if b.priority > 0 && blockCopy.units > 0 {
+			priorityBytes[catalog.index.ttls[b.id].until] += blockCopy.bytes()
+		}
 		*share.counter(blockCopy) += blockCopy.bytes()
 		share.reserved += ns.slotBytesOf(arriving)
 		pages += int64(present.Len() + arriving.Len())
@@ -250,6 +255,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			"tenant %d exceeds its disk quota", i)
 	}
 	assertf(lvl.bytesByState == bytesByState, "%v: %v by state, counted %v", lvl.kind, lvl.bytesByState, bytesByState)
+	assertf(maps.Equal(lvl.priorityBytes, priorityBytes), "%v miscounts the bytes with a priority", lvl.kind)
 	assertf(lvl.blocks == nonEmptyCopies, "%v: %d blocks, counted %d", lvl.kind, lvl.blocks, nonEmptyCopies)
 
 	// Compare the level with the disks' running writes, or with its arena.

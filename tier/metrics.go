@@ -209,6 +209,30 @@ func (h *Hierarchy) Metrics() Metrics {
 	return m
 }
 
+// PriorityBytes returns the slot bytes in a tier of the blocks that have a retention priority above 0, and the
+// part of them whose priority has no TTL.
+func (h *Hierarchy) PriorityBytes(kind paging.Tier) (total, permanent int64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	now := nowSeconds()
+	for _, l := range h.catalog.levels {
+		if l.kind != kind {
+			continue
+		}
+		for until, bytes := range l.priorityBytes {
+			if until == 0 {
+				permanent += bytes
+			}
+			if until == 0 || until > now {
+				total += bytes
+			}
+			h.mu.maybeYield(lookupCost)
+		}
+	}
+	return total, permanent
+}
+
 // TenantUsage is a tenant's use of each tier, in slot bytes.
 type TenantUsage struct {
 	Tenant            string

@@ -83,7 +83,17 @@ func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 
 // setPriority stores a block's priority and passes it to the eviction policy of every level.
 func (r *retention) setPriority(b *block, priority uint8, ttl priorityTTL) {
+	countCopies := func(sign int64) {
+		for _, l := range r.catalog.levels {
+			if c := l.copyOf(b); c != nil {
+				l.countPriority(b, sign*c.bytes())
+			}
+		}
+	}
+	countCopies(-1)
 	r.catalog.index.setPriority(b, priority, ttl)
+	countCopies(1)
+
 	for _, l := range r.catalog.levels {
 		l.updatePriority(b)
 	}

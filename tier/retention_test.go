@@ -566,3 +566,21 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 		}
 	})
 }
+
+func TestPriorityBytesEndWithTheTTL(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, newFakeDisk(mib))
+		for i, r := range []paging.Retention{{}, {Priority: 9}, {Priority: 1, TTL: time.Minute}} {
+			cache.put(promptHashes(i+1, 1<<i), 0, allParts, tier.CommitOptions{Retention: &r, Durable: true})
+		}
+
+		for _, want := range []int64{24 * kib, 8 * kib} {
+			for _, kind := range []paging.Tier{paging.TierRAM, paging.TierNVMe} {
+				if total, permanent := cache.PriorityBytes(kind); total != want || permanent != 8*kib {
+					t.Errorf("%v: priorities hold %d bytes, %d for good; want %d and 8192", kind, total, permanent, want)
+				}
+			}
+			time.Sleep(time.Minute)
+		}
+	})
+}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -24,4 +25,14 @@ func TestStatusWarnsAboutTooManyModels(t *testing.T) {
 		}
 	}
 	runCommands(t, socket, []commandCase{{"status", exitOK, `tenant "default" has used more than 32 models`}})
+}
+
+func TestStatusShowsWhatPrioritiesHold(t *testing.T) {
+	socket := startServe(t)
+	ns, hash := writeBlock(t, socket)
+	_, err := openClient(t, socket).Retain(t.Context(), ns, []paging.BlockHash{hash}, client.Retention{Priority: 100})
+	if err != nil {
+		t.Fatal(err)
+	}
+	runCommands(t, socket, []commandCase{{"status", exitOK, "in ram, 8 KiB of it without a TTL"}})
 }

@@ -1273,9 +1273,13 @@ type TierStatus struct {
 	// The devices of the HBM tier, with their names in the device field and without counters.
 	Devices []*TierStatus `protobuf:"bytes,22,rep,name=devices,proto3" json:"devices,omitempty"`
 	// Only on the last tier of a cluster member.
-	Pool          *PoolStatus `protobuf:"bytes,23,opt,name=pool,proto3" json:"pool,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Pool *PoolStatus `protobuf:"bytes,23,opt,name=pool,proto3" json:"pool,omitempty"`
+	// Bytes of the blocks with a retention priority above 0, which ordinary blocks of their tenant cannot displace.
+	PriorityBytes uint64 `protobuf:"varint,24,opt,name=priority_bytes,json=priorityBytes,proto3" json:"priority_bytes,omitempty"`
+	// Those of priority_bytes whose priority has no TTL.
+	PermanentPriorityBytes uint64 `protobuf:"varint,25,opt,name=permanent_priority_bytes,json=permanentPriorityBytes,proto3" json:"permanent_priority_bytes,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *TierStatus) Reset() {
@@ -1467,6 +1471,20 @@ func (x *TierStatus) GetPool() *PoolStatus {
 		return x.Pool
 	}
 	return nil
+}
+
+func (x *TierStatus) GetPriorityBytes() uint64 {
+	if x != nil {
+		return x.PriorityBytes
+	}
+	return 0
+}
+
+func (x *TierStatus) GetPermanentPriorityBytes() uint64 {
+	if x != nil {
+		return x.PermanentPriorityBytes
+	}
+	return 0
 }
 
 // PoolStatus describes how a node has shared capacity with its peers since it started.
@@ -7534,7 +7552,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06origin\x18\x03 \x01(\tR\x06origin\"\x12\n" +
 	"\x10ListTiersRequest\"@\n" +
 	"\x11ListTiersResponse\x12+\n" +
-	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\x9e\x06\n" +
+	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\xff\x06\n" +
 	"\n" +
 	"TierStatus\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
@@ -7563,7 +7581,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x12dropped_writebacks\x18\x14 \x01(\x04R\x11droppedWritebacks\x12+\n" +
 	"\x05disks\x18\x15 \x03(\v2\x15.kvtier.v1.DiskStatusR\x05disks\x12/\n" +
 	"\adevices\x18\x16 \x03(\v2\x15.kvtier.v1.TierStatusR\adevices\x12)\n" +
-	"\x04pool\x18\x17 \x01(\v2\x15.kvtier.v1.PoolStatusR\x04pool\"\xcf\x01\n" +
+	"\x04pool\x18\x17 \x01(\v2\x15.kvtier.v1.PoolStatusR\x04pool\x12%\n" +
+	"\x0epriority_bytes\x18\x18 \x01(\x04R\rpriorityBytes\x128\n" +
+	"\x18permanent_priority_bytes\x18\x19 \x01(\x04R\x16permanentPriorityBytes\"\xcf\x01\n" +
 	"\n" +
 	"PoolStatus\x12'\n" +
 	"\x0fspill_bandwidth\x18\x01 \x01(\x04R\x0espillBandwidth\x12#\n" +

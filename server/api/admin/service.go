@@ -273,7 +273,7 @@ func ambiguousPrefix[T any](prefix, what string, found []T, name func(T) string)
 // tierStatus returns the status of each tier, fastest first.
 func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	stats := &m.Hierarchy
-	ram := usageStatus(kvtierv1.Tier_TIER_RAM, &m.RAM)
+	ram := s.wholeTierStatus(kvtierv1.Tier_TIER_RAM, &m.RAM)
 	ram.LeasedBytes = uint64(stats.LeasedBytes)
 	ram.HitBlocks = uint64(stats.RAMHitBlocks)
 	ram.EvictedBlocks = uint64(stats.EvictedBlocks)
@@ -285,7 +285,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	// The HBM tier is optional, and has an entry for each device.
 	var all []*kvtierv1.TierStatus
 	if m.HBM != nil {
-		hbm := usageStatus(kvtierv1.Tier_TIER_HBM, m.HBM)
+		hbm := s.wholeTierStatus(kvtierv1.Tier_TIER_HBM, m.HBM)
 		hbm.Device = s.Monitor.Devices[0].Kind
 		for _, d := range s.Monitor.Devices {
 			device := usageStatus(kvtierv1.Tier_TIER_HBM, new(m.Devices[d.String()]))
@@ -307,7 +307,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	}
 
 	// The NVMe tier has an entry for each disk.
-	nvme := usageStatus(kvtierv1.Tier_TIER_NVME, &m.NVMe.Usage)
+	nvme := s.wholeTierStatus(kvtierv1.Tier_TIER_NVME, &m.NVMe.Usage)
 	nvme.LoadedFraction = m.NVMe.LoadedFraction
 	nvme.HitBlocks = uint64(stats.DiskHitBlocks)
 	nvme.EvictedBlocks = uint64(stats.DiskEvictedBlocks)
@@ -353,6 +353,14 @@ func poolStatus(m *metrics.ClusterSnapshot) *kvtierv1.PoolStatus {
 		DuplicateBytes: uint64(m.Pool.DuplicateBytes),
 		RefusedBytes:   uint64(m.Pool.RefusedBytes),
 	}
+}
+
+// wholeTierStatus is usageStatus with the fields that a single device lacks.
+func (s *Service) wholeTierStatus(kind kvtierv1.Tier, u *storage.Usage) *kvtierv1.TierStatus {
+	out := usageStatus(kind, u)
+	total, permanent := s.Hierarchy.PriorityBytes(paging.Tier(kind))
+	out.PriorityBytes, out.PermanentPriorityBytes = uint64(total), uint64(permanent)
+	return out
 }
 
 // usageStatus returns the status fields that all tiers have in common.

@@ -151,6 +151,20 @@ func trafficRows(s *kvtierv1.GetStatusResponse) (rows [][]string) {
 	return rows
 }
 
+// priorityRows shows the space of each tier that ordinary blocks cannot get, because priorities hold it.
+func priorityRows(tiers []*kvtierv1.TierStatus) (rows [][]string) {
+	size := func(bytes uint64) string { return units.FormatBytes(int64(bytes)) }
+	for _, t := range tiers {
+		if t.PriorityBytes == 0 {
+			continue
+		}
+		text := fmt.Sprintf("hold %s of %s in %s, %s of it without a TTL",
+			size(t.PriorityBytes), size(t.BudgetBytes), enumName(t.Tier), size(t.PermanentPriorityBytes))
+		rows = append(rows, []string{"priorities", text})
+	}
+	return rows
+}
+
 // describePool summarizes what a node has exchanged with its peers instead of evicting it.
 func describePool(p *kvtierv1.PoolStatus) string {
 	size := func(bytes uint64) string { return units.FormatBytes(int64(bytes)) }
@@ -189,6 +203,7 @@ func printStatus(out *cli.Output, s *kvtierv1.GetStatusResponse) error {
 	}
 
 	rows = append(rows, trafficRows(s)...)
+	rows = append(rows, priorityRows(s.Tiers)...)
 
 	// Only the NVMe tier has disks, and so a write-back queue.
 	for _, t := range s.Tiers {
