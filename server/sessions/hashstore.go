@@ -39,6 +39,7 @@ type hashStore struct {
 		sync.Mutex
 		cache   map[string]*sessionState
 		written map[string]time.Time // see markWritten
+		added   int                  // hashes that the cache has gained since shrinkCache
 	}
 }
 
@@ -93,12 +94,20 @@ func (h *hashStore) lockSession(ctx context.Context, fullName string) (state *se
 	return state, func() {
 		h.mu.Lock()
 		state.lastUsed = time.Now()
+		before := state.hashCount
 		state.hashCount = 0
 		if state.chain != nil {
 			state.hashCount = int(state.chain.End().Blocks)
 		}
+		h.mu.added += max(0, state.hashCount-before)
+		hasGrown := h.mu.added >= maxCachedHashes/2
 		h.mu.Unlock()
 		<-state.lock
+
+		// Calls for the longest sessions could load gigabytes before the next periodic pass.
+		if hasGrown {
+			h.shrinkCache()
+		}
 	}, nil
 }
 
@@ -213,6 +222,7 @@ func (h *hashStore) shrinkCache() {
 	var all []entry
 	total := 0
 	h.mu.Lock()
+	h.mu.added = 0
 	for fullName, state := range h.mu.cache {
 		all = append(all, entry{fullName, state.lastUsed, state.hashCount})
 

@@ -99,3 +99,22 @@ func TestBackupAfterLongPartition(t *testing.T) {
 		}
 	})
 }
+
+func TestLongSessionsShrinkTheCacheAtOnce(t *testing.T) {
+	const blocks = 1 << 14
+	chain := paging.NewSessionChain()
+	chain.Append(make([]paging.BlockHash, blocks), blocks)
+
+	store := newHashStore(nil, nil)
+	for i := range 3 * maxCachedHashes / blocks {
+		state, release, err := store.lockSession(t.Context(), fmt.Sprint("t/", i))
+		if err != nil {
+			t.Fatal(err)
+		}
+		state.chain = chain
+		release()
+	}
+	if cached := len(store.cachedSessions()) * blocks; cached > maxCachedHashes*3/2 {
+		t.Errorf("the cache holds %d hashes", cached)
+	}
+}

@@ -336,6 +336,12 @@ func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) err
 	var reply fetchReply
 	fail := func(err error) error { return cmp.Or(s.sendError(requestID, err), err) }
 
+	refund, err := callFrom(s.stream.Context()).chargeKept(m)
+	if err != nil {
+		return fail(err)
+	}
+	defer refund()
+
 	if err := dec.decodeFetch(m, &r); err != nil {
 		return fail(err)
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
@@ -187,6 +188,19 @@ func (c *call) recordReceived(n int) {
 		c.buffered -= read
 	}
 	c.refundLocked(chargeFor(c.buffered + c.overhead))
+}
+
+// chargeKept charges a message of a client stream again, because its handler keeps it while it receives others. The
+// caller must call refund afterwards. It returns paging.ErrUnavailable if the tenant's budget is used up.
+func (c *call) chargeKept(m proto.Message) (refund func(), err error) {
+	g, bytes := c.conn.guard, chargeFor(int64(proto.Size(m)))
+	if bytes == 0 {
+		return func() {}, nil
+	}
+	if err := g.requestBytes.TryAcquire(c.caller.Tenant, bytes); err != nil {
+		return nil, g.refuseOverLimit("request bytes in flight (request-memory)", err)
+	}
+	return func() { g.requestBytes.Release(c.caller.Tenant, bytes) }, nil
 }
 
 // refundRequest refunds the request of a unary call, whose handler has returned a response.

@@ -14,7 +14,9 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/kvtier/kvtier/paging"
@@ -296,6 +298,10 @@ func (g *guard) run(ctx context.Context, c *call, handler func() error) (err err
 
 // receive reads a request into m, and checks its IDs with scopeToTenant.
 func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m any) error {
+	// A stream may reuse m. Its previous contents are no longer charged, so do not keep them during the wait.
+	request := m.(proto.Message)
+	proto.Reset(request)
+
 	// Receive the request undecoded, as the unknown fields of an empty message, so that its size is
 	// known before it is decoded.
 	var undecoded emptypb.Empty
@@ -307,7 +313,16 @@ func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m an
 	if len(encoded) > maxMetadataRequestBytes && !mayBeLarge(m) {
 		return invalid("the request has %d bytes, at most %d", len(encoded), maxMetadataRequestBytes)
 	}
-	if err := proto.Unmarshal(encoded, m.(proto.Message)); err != nil {
+
+	// An element takes at least one byte, so small requests need no count.
+	mayExpand := len(encoded) > maxListElements && c.rule.permission != auth.WriteAdmin
+	if mayExpand && countListElements(encoded, request.ProtoReflect().Descriptor()) > maxListElements {
+		return invalid("the lists of the request have more than %d elements", maxListElements)
+	}
+
+	// Unknown fields could pad a message that a stream keeps without charge.
+	options := proto.UnmarshalOptions{DiscardUnknown: c.clientStreaming}
+	if err := options.Unmarshal(encoded, request); err != nil {
 		return invalid("malformed request: %v", err)
 	}
 
@@ -327,6 +342,52 @@ func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m an
 // maxMetadataRequestBytes limits requests that carry no block hashes or data. Their repeated fields
 // can take thirty times as much memory once decoded.
 const maxMetadataRequestBytes = 2 << 20
+
+// maxListElements limits the repeated fields of a request, except for an operator's plans. An empty element has two
+// bytes, so the largest message could otherwise take over a gigabyte once decoded.
+const maxListElements = 2 * wire.MaxReleases
+
+// countListElements returns the elements of all repeated fields in an encoded message, at any depth. It stops at a
+// malformed field, as decoding does. No request type contains itself, which bounds the recursion.
+func countListElements(encoded []byte, message protoreflect.MessageDescriptor) (count int) {
+	for len(encoded) > 0 && count <= maxListElements {
+		number, wireType, length := protowire.ConsumeField(encoded)
+		if length < 0 {
+			break
+		}
+		var contents []byte
+		if wireType == protowire.BytesType {
+			_, _, tagLength := protowire.ConsumeTag(encoded)
+			contents, _ = protowire.ConsumeBytes(encoded[tagLength:])
+		}
+		encoded = encoded[length:]
+
+		field := message.Fields().ByNumber(number)
+		if field == nil {
+			continue
+		}
+		if field.Cardinality() == protoreflect.Repeated {
+			count++
+		}
+		switch kind := field.Kind(); {
+		case kind == protoreflect.MessageKind:
+			count += countListElements(contents, field.Message())
+		case field.IsList() && kind != protoreflect.BytesKind && kind != protoreflect.StringKind:
+			count += countVarints(contents)
+		}
+	}
+	return count
+}
+
+// countVarints returns the length of a packed list. Only the last byte of a varint lacks the high bit.
+func countVarints(packed []byte) (count int) {
+	for _, b := range packed {
+		if b < 0x80 {
+			count++
+		}
+	}
+	return count
+}
 
 // mayBeLarge reports whether a request type carries block hashes or data, and so is exempt from
 // maxMetadataRequestBytes.

@@ -195,6 +195,12 @@ func (p *pagesService) WritePages(stream kvtierv1.PagesService_WritePagesServer)
 		return err
 	}
 
+	refund, err := callFrom(ctx).chargeKept(first)
+	if err != nil {
+		return err
+	}
+	defer refund()
+
 	w, err := p.newBlockWriter(caller, first.GetHeader())
 	if err != nil {
 		return err
