@@ -35,14 +35,19 @@ func TestOpenWritesCountAgainstRequestMemory(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	header := &kvtierv1.WritePagesHeader{NamespaceId: e.register(4096, onePart), BlockHashes: packHashes(blockHashes(0, 1<<15))}
+	header := &kvtierv1.WritePagesHeader{
+		NamespaceId: e.register(4096, onePart),
+		BlockHashes: packHashes(blockHashes(0, 1<<15)),
+	}
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 
 	// The stream takes a receive buffer from the staging pool once it has decoded its header.
 	staging := n.RAM().StagingAvailable()
 	stream := must(e.pages.WritePages(ctx))
-	if err := stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}}); err != nil {
+	if err := stream.Send(
+		&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}},
+	); err != nil {
 		t.Fatal(err)
 	}
 	testutil.Eventually(t, "the header is decoded", func() bool { return n.RAM().StagingAvailable() < staging })

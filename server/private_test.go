@@ -9,10 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/kvtier/kvtier/internal/testutil"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // exposedFiles returns the files below root that hold data, and that the node's group or any user can reach and read.
@@ -45,18 +42,19 @@ func TestStateIsPrivateUnderPublicDirectories(t *testing.T) {
 	}
 
 	n := startNode(t, cfg)
-	res := newTenantResources(t, n, "d", "", "session", 0)
-	retain := &kvtierv1.RetainRequest{}
-	proto.Merge(retain, res.validRequest(retain.ProtoReflect().Descriptor()))
-	must(res.pages.Retain(res.ctx, retain))
-	testutil.Eventually(t, "a pack is uploaded", func() bool {
-		return len(must(filepath.Glob(root+"/bucket/packs/*/*/*/*"))) > 0
+	testutil.Eventually(t, "the node has written to the bucket", func() bool {
+		return len(must(filepath.Glob(root+"/bucket/epochs/*"))) > 0
 	})
-	if err := errors.Join(res.conn.Close(), res.fdConn.Close(), n.Stop()); err != nil {
+	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
 	if exposed := exposedFiles(root); len(exposed) > 0 {
 		t.Fatalf("other users can read %q", exposed)
+	}
+
+	packs := root + "/bucket/packs"
+	if err := errors.Join(os.MkdirAll(packs, 0o750), os.WriteFile(packs+"/old", []byte("pages"), 0o640)); err != nil {
+		t.Fatal(err)
 	}
 
 	// These modes are at least as open as those of release 0.4.

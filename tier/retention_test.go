@@ -577,7 +577,13 @@ func TestPriorityBytesEndWithTheTTL(t *testing.T) {
 		for _, want := range []int64{24 * kib, 8 * kib} {
 			for _, kind := range []paging.Tier{paging.TierRAM, paging.TierNVMe} {
 				if total, permanent := cache.PriorityBytes(kind); total != want || permanent != 8*kib {
-					t.Errorf("%v: priorities hold %d bytes, %d for good; want %d and 8192", kind, total, permanent, want)
+					t.Errorf(
+						"%v: priorities hold %d bytes, %d for good; want %d and 8192",
+						kind,
+						total,
+						permanent,
+						want,
+					)
 				}
 			}
 			time.Sleep(time.Minute)
