@@ -14,7 +14,7 @@ import (
 func storeChain(b testing.TB, blocks int) (*client.Client, client.FetchRequest) {
 	b.Helper()
 	n := startFakeNode(b)
-	c := openClient(b, client.Config{Socket: n.socket})
+	c := openClient(b, localConfig(n))
 	ns := registerNamespace(b, c)
 	hashes := chain(1, blocks)
 	mustWrite(b, c, ns, hashes)

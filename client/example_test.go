@@ -3,6 +3,7 @@ package client_test
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
@@ -20,8 +21,12 @@ func Example() {
 		panic(err)
 	}
 
+	// An engine keeps the default timeouts, and treats a slow node as a miss. This example waits instead.
 	ctx := context.Background()
-	c, err := client.Open(ctx, client.Config{Socket: node.socket, Engine: "example"})
+	c, err := client.Open(ctx, client.Config{
+		Socket: node.socket, Engine: "example",
+		StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute,
+	})
 	if err != nil {
 		panic(err)
 	}

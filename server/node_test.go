@@ -118,8 +118,13 @@ func write(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []pagin
 	return writeRequest(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes, Local: true})
 }
 
+// writebackTimeout is the Timeout of a write that must not lose earlier blocks. A full node waits for a victim's
+// write-back for half of that time, and then drops the victim. The default is too short for a busy machine.
+const writebackTimeout = time.Minute
+
 func writeRequest(t testing.TB, c *client.Client, req client.ReserveRequest) []client.Outcome {
 	t.Helper()
+	req.Timeout = writebackTimeout
 	outcomes, err := c.WriteBlocks(t.Context(), req, client.CommitOptions{}, func(row, part int, dst []byte) error {
 		fillPage(dst, req.Hashes[row], part)
 		return nil

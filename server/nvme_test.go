@@ -41,7 +41,7 @@ func writeAndFlush(t testing.TB, n testNode, c *client.Client, blocks int) (pagi
 
 	hashes := blockHashes(0, blocks)
 
-	// Each batch fits in RAM, so that the node drops no block, however slow its disk is.
+	// Each batch fits in RAM, so that the node has clean blocks to evict.
 	req := client.ReserveRequest{Namespace: ns}
 	for req.Hashes = range slices.Chunk(hashes, 100) {
 		for i, o := range writeRequest(t, c, req) {

@@ -54,8 +54,8 @@ func (n testNode) connectTwoModelEngine(t *testing.T) twoModelEngine {
 func writeDurably(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
 	fill := func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil }
-	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
-		client.CommitOptions{Durable: true}, fill)
+	req := client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: writebackTimeout}
+	out, err := c.WriteBlocks(t.Context(), req, client.CommitOptions{Durable: true}, fill)
 	if err != nil || slices.ContainsFunc(out, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
 		t.Fatalf("write: %v, %v", out, err)
 	}

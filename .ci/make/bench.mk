@@ -12,7 +12,7 @@ bench-scale: ## Measure the metadata of a full-size node and of a 64-node direct
 	$(GO) run ./internal/check/failpoint/overlay -hollow bin/hollow
 	$(GO) build -ldflags '-s -w' -overlay bin/hollow/overlay.json -o bin/hollow/ ./cmd/kvtier
 	$(GO_TEST) -c -tags scale -overlay bin/hollow/overlay.json -o bin/hollow/ ./bench/scale
-	for phase in $(SCALE_PHASES); do KVTIER_HOLLOW_BIN=$(CURDIR)/bin/hollow/kvtier bin/hollow/scale.test \
+	for phase in $(SCALE_PHASES); do KVTIER_HOLLOW_BIN="$(CURDIR)/bin/hollow/kvtier" bin/hollow/scale.test \
 		-test.v -test.timeout 1h -test.run "^Test$$phase\$$" -divisor $(SCALE) || exit 1; done
 
 # These targets write JSON to RESULTS. To publish a run, set it to docs/benchmarks and run bench-plots.

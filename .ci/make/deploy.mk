@@ -29,7 +29,7 @@ test-kubernetes: build dist-packages $(K8S)/ready $(K8S_ROOTS)/ready ## Test the
 test-console: build ## Test the web console in Chromium, and save screenshots in bin/screenshots
 	command -v chromium >/dev/null || .ci/need-packages chromium fonts-dejavu-core
 	rm -rf bin/screenshots && mkdir bin/screenshots
-	KVTIER_SCREENSHOTS=$(CURDIR)/bin/screenshots $(WITH_DAEMON) \
+	KVTIER_SCREENSHOTS="$(CURDIR)/bin/screenshots" $(WITH_DAEMON) \
 		$(GO_TEST) -tags console -count=1 -parallel 3 $(TESTFLAGS) ./server/api/console
 
 test-monitoring: ## Test the dashboard and the alerts with Prometheus
@@ -48,5 +48,5 @@ test-platforms: $(GUEST_KERNELS:%=$(GUESTS)/%/ready) ## Test on other kernels, o
 		GOARCH=$$arch $(GO_TEST) -c -tags platforms -ldflags '-s -w' -o $(GUESTS)/$$arch/ ./internal/platforms || exit 1; done
 	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
 	GOARCH=amd64 $(GO) build $(FAILPOINT_FLAGS) -ldflags '-s -w' -o $(GUESTS)/amd64/kvtier-failpoints ./cmd/kvtier
-	PATH="$$PATH:/usr/sbin" KVTIER_GUESTS=$(CURDIR)/$(GUESTS) \
+	PATH="$$PATH:/usr/sbin" KVTIER_GUESTS="$(CURDIR)/$(GUESTS)" \
 		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./internal/platforms

@@ -61,7 +61,7 @@ LLMD_FLAGS := -gcflags='all=-N -l -dwarf=false'
 
 test-llmd-picker: ## Test the plug-in for llm-d, and build the picker that test-engine-llmd runs
 	$(LLMD_GO) test -vet=off $(LLMD_FLAGS) .
-	$(LLMD_GO) build $(LLMD_FLAGS) -o $(CURDIR)/bin/llmd/ . ./testdata/pick
+	$(LLMD_GO) build $(LLMD_FLAGS) -o "$(CURDIR)/bin/llmd/" . ./testdata/pick
 
 # vLLM's official wheel has no CPU kernels. These variables make it use host tensors and run Triton
 # kernels in the interpreter.

@@ -11,12 +11,12 @@ lint-go:
 	$(GO) build -tags nocuda ./...
 	GOARCH=arm64 $(GO) vet $(PER_ARCH)
 
-RUFF := cd client/python && $(CURDIR)/$(PYENV)/bin/ruff --config pyproject.toml
+RUFF := cd client/python && "$(CURDIR)/$(PYENV)/bin/ruff" --config pyproject.toml
 
 lint-python: $(PYENV)/ready
 	$(RUFF) check . ../../examples ../../bench/scripts ../../bench/gpucheck ../../.ci/test-all
 	$(RUFF) format --check . ../../examples ../../bench/scripts ../../bench/gpucheck ../../.ci/test-all
-	cd client/python && $(CURDIR)/$(PYENV)/bin/mypy
+	cd client/python && "$(CURDIR)/$(PYENV)/bin/mypy"
 
 lint-cuda: $(CUDA_H)/ready
 	$(PYTHON) gpu/cuda/abi_check.py "$$(dirname "$$(find $(CUDA_H)/ -name cuda.h)")"
@@ -50,12 +50,12 @@ proto-check: $(TOOLS)/buf
 	rm -rf bin/.proto
 	$(MAKE) -s proto PROTO_OUT=bin/.proto
 	@cd bin/.proto && for f in $$(find . -type f); do \
-		cmp $$f $(CURDIR)/$$f || { echo "generated code is stale; run make proto"; exit 1; }; done
+		cmp $$f "$(CURDIR)/$$f" || { echo "generated code is stale; run make proto"; exit 1; }; done
 	@if tag=$$(git describe --tags --abbrev=0 2>/dev/null); then $(TOOLS)/buf breaking --against ".git#tag=$$tag"; fi
 
 ptx: ## Recompile the CUDA kernels to PTX (needs clang-19, but no CUDA toolkit)
 	gpu/cuda/kernels/build.sh
 
 ptx-check: $(PTXAS)/ready ## Assemble the PTX for sm_80 and sm_90, and fail on register spills (also recompiles it if clang-19 is installed)
-	PATH="$$(dirname "$$(find $(CURDIR)/$(PTXAS) -name ptxas -type f)"):$$PATH" \
+	PATH="$$(dirname "$$(find "$(CURDIR)/$(PTXAS)" -name ptxas -type f)"):$$PATH" \
 		$(GO_TEST) -count=1 -run PTX -v ./gpu/cuda/kernels

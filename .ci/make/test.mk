@@ -7,8 +7,11 @@ PKGS        ?= ./...
 TESTFLAGS   ?=
 PYTESTFLAGS ?=
 
-WITH_STUB   := KVTIER_CUDA_STUB=$(CURDIR)/$(CUDA_STUB)
-WITH_DAEMON := KVTIER_BIN=$(CURDIR)/bin/kvtier
+# A plain "go test" is short. The targets run the long tests too, unless they pass -short.
+export LONG_TESTS := 1
+
+WITH_STUB   := KVTIER_CUDA_STUB="$(CURDIR)/$(CUDA_STUB)"
+WITH_DAEMON := KVTIER_BIN="$(CURDIR)/bin/kvtier"
 GO_TEST     := $(GO) test -vet=off
 PYTEST      := $(WITH_STUB) $(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= \
 	$(PYENV)/bin/python -m pytest client/python $(PYTESTFLAGS)
@@ -32,6 +35,10 @@ test-python: build $(PYENV)/ready
 .PHONY: test-python-buffered
 test-python-buffered: build
 	@output=$$($(MAKE) test-python 2>&1); status=$$?; printf '\n%s\n\n' "$$output"; exit $$status
+
+.PHONY: test-as-stranger
+test-as-stranger: build ## Run demo and test without privileges, behind a dead proxy and with the newest Python (needs micromamba)
+	.ci/as-stranger demo test
 
 # Settings of test-race.
 #
@@ -58,7 +65,7 @@ FAILPOINT_PKGS   = $(sort $(dir $(shell find ./internal ./server ./tier -name fa
 test-failpoints:
 	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
 	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/ ./cmd/kvtier ./cmd/kvtier-bench
-	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
+	KVTIER_BIN="$(CURDIR)/bin/failpoints/kvtier" $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
 		-run Failpoint $(TESTFLAGS) $(FAILPOINT_PKGS)
 
 # Only this binary is built with the overlay of Go's runtime. SEEDS is one seed or a range.
@@ -79,7 +86,7 @@ test-simulation: simulator ## Run the simulation's scenarios, and check that it 
 
 # The programs are the recorded release, the working tree, and an overlay that imitates the release after the tree's.
 RELEASED      ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)
-UPGRADE       := $(CURDIR)/bin/upgrade
+UPGRADE       := "$(CURDIR)"/bin/upgrade
 UPGRADE_BUILD := build -buildvcs=false -ldflags '-s -w'
 
 test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous release, roll it back, and finalize
@@ -93,7 +100,7 @@ test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous relea
 	$(GO) $(UPGRADE_BUILD) -o $(UPGRADE)/current ./cmd/kvtier
 	$(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE)
 	$(GO) $(UPGRADE_BUILD) -overlay $(UPGRADE)/overlay.json -o $(UPGRADE)/next ./cmd/kvtier
-	KVTIER_BIN=$(UPGRADE)/current KVTIER_UPGRADE=$(UPGRADE) KVTIER_PYTHON=$(CURDIR)/$(PYENV)/bin/python \
+	KVTIER_BIN=$(UPGRADE)/current KVTIER_UPGRADE=$(UPGRADE) KVTIER_PYTHON="$(CURDIR)/$(PYENV)/bin/python" \
 		$(GO_TEST) -tags e2e,upgrade -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./internal/e2e
 
 # Installs the client alone, and then the wheel with the command, in a clean environment with only their

@@ -52,7 +52,7 @@ python-pins: $(TOOLS)/uv/ready ## Pin the newest Python packages for the tests, 
 		--no-annotate --custom-compile-command 'make $@' -o client/python/requirements-image.txt client/python/pyproject.toml -
 
 $(TOOLS)/buf: .ci/tools/go.mod
-	GOBIN=$(CURDIR)/$(TOOLS) $(GO) install -modfile=.ci/tools/go.mod tool
+	GOBIN="$(CURDIR)/$(TOOLS)" $(GO) install -modfile=.ci/tools/go.mod tool
 	touch $@
 
 # Uses the system's nginx, or else unpacks the distribution's package, which needs no privileges.
@@ -78,12 +78,12 @@ $(PLOTS)/ready: PACKAGES := matplotlib==3.11.2
 
 $(K8S)/ready: deploy/testdata/conda-packages.txt
 	@command -v micromamba >/dev/null || { echo "install micromamba and try again"; exit 1; }
-	micromamba create -y -q -p $(CURDIR)/$(K8S) -c conda-forge --file $<
+	micromamba create -y -q -p "$(CURDIR)/$(K8S)" -c conda-forge --file $<
 	touch $@
 
 $(SEAWEED)/ready:
 	@command -v micromamba >/dev/null || { echo "install micromamba and try again"; exit 1; }
-	micromamba create -y -q -p $(CURDIR)/$(SEAWEED) -c conda-forge seaweedfs=4.18
+	micromamba create -y -q -p "$(CURDIR)/$(SEAWEED)" -c conda-forge seaweedfs=4.18
 	touch $@
 
 K8S_DEBS := buildah curl mmdebstrap iproute2 iptables openssl debian-archive-keyring
@@ -153,4 +153,4 @@ $(PINNED)/ready: client/python/pyproject.toml
 
 # The KV event indexer of llm-d's router. It needs a newer Go, which the go command downloads.
 $(ENGINES)/llmd: $(ENGINES)/ready $(wildcard client/python/tests/testdata/llmd/*)
-	cd client/python/tests/testdata/llmd && GOTOOLCHAIN=go1.27.5 $(GO) build -o $(CURDIR)/$@ .
+	cd client/python/tests/testdata/llmd && GOTOOLCHAIN=go1.27.5 $(GO) build -o "$(CURDIR)/$@" .

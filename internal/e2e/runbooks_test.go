@@ -229,6 +229,8 @@ func (s *runbookSite) attach(server, tenant string) (*client.Client, paging.Name
 		Socket: filepath.Join(s.dir, server, "run/kvtier/kvtier.sock"),
 		Token:  strings.TrimSpace(string(token)),
 		Engine: "runbook",
+
+		StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute,
 	})
 	if err != nil {
 		s.t.Fatal(err)

@@ -208,6 +208,9 @@ func TestGossipKey(t *testing.T) {
 	if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
 		t.Fatal(err)
 	}
+	if err := os.Chmod(path, 0o644); err != nil { // whatever the umask
+		t.Fatal(err)
+	}
 	if _, err := ReadGossipKey(path); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("world-readable key file: got %v, want ErrInvalid", err)
 	}

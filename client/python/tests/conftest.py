@@ -31,6 +31,11 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 _paths = os.environ.get("PYTHONPATH"), str(SUPPORT), str(SUPPORT.parent)
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _paths))
 
+# Unlike Go, urllib sends requests for loopback addresses to a configured proxy.
+_direct_hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+if _direct_hosts != "*":
+    os.environ["no_proxy"] = ",".join(filter(None, ["127.0.0.1", "localhost", _direct_hosts]))
+
 # By default, Hypothesis fails a test whose examples run slowly.
 hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
 hypothesis.settings.load_profile("untimed")

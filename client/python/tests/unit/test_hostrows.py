@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import gc
 import os
@@ -18,9 +19,17 @@ import kvtier
 from kvtier._transport.connection import Connection
 from kvtier.hostrows import HostRows
 
+# conda-forge builds Python against an old glibc, so it lacks these constants and os.memfd_create.
+MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
+F_ADD_SEALS, F_SEAL_SHRINK, F_SEAL_FUTURE_WRITE = 1033, 2, 16
+
+
+def memfd_create(name: str) -> int:
+    return ctypes.CDLL(None).memfd_create(name.encode(), MFD_CLOEXEC | MFD_ALLOW_SEALING)
+
 
 def test_store_after_close_fails(shared_node: Node) -> None:
-    with local_client(shared_node, fences=True) as client, open(os.memfd_create("rows"), "wb") as file:
+    with local_client(shared_node, fences=True) as client, open(memfd_create("rows"), "wb") as file:
         file.truncate(4096)
         rows = HostRows(client, file.fileno(), 4096, 1)
         rows.close()
@@ -37,11 +46,11 @@ def test_node_maps_only_a_sealed_file(shared_node: Node, sealed: bool) -> None:
     data, hashes = os.urandom(3 * 4096), chain(605 + sealed, 2)
     with (
         local_client(shared_node, fences=True) as client,
-        open(os.memfd_create("mappable", os.MFD_ALLOW_SEALING), "wb", buffering=0) as file,
+        open(memfd_create("mappable"), "wb", buffering=0) as file,
     ):
         file.write(data)
         if sealed:
-            fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | 16)  # F_SEAL_FUTURE_WRITE
+            fcntl.fcntl(file, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_FUTURE_WRITE)
         ns = client.register(layout_with(parts=(kvtier.Part("kv", 4096),)))
         rows = HostRows(client, file.fileno(), 4096, 3)
         assert rows.store(ns, hashes, [2, 0]) == [kvtier.WriteOutcome.COMMITTED] * 2
@@ -62,7 +71,7 @@ def test_slow_call_does_not_reinstate_old_attachment(shared_node: Node, monkeypa
     """
     got_connection = threading.Event()
     fence_acquired = threading.Event()
-    with local_client(shared_node, fences=True) as client, open(os.memfd_create("rows"), "wb") as file:
+    with local_client(shared_node, fences=True) as client, open(memfd_create("rows"), "wb") as file:
         file.truncate(4096)
         ns = client.register(layout_with(parts=(kvtier.Part("kv", 4096),)))
         rows = HostRows(client, file.fileno(), 4096, 1)

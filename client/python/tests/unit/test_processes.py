@@ -228,6 +228,8 @@ def serve(number):
 for point in itertools.count(1, 3):
     events = itertools.count()
     def interrupt(frame, event, arg):
+        if event == "c_return" and arg.__name__ == "__enter__":
+            return  # reported since Python 3.14; no `with` statement can survive an exception there
         if event in ("call", "c_return") and next(events) == point:
             raise KeyboardInterrupt
     try:
