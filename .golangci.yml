@@ -25,6 +25,7 @@ linters:
     - errcheck
     - errorlint
     - errname
+    - forbidigo
     - gocritic
     - govet
     - ineffassign
@@ -41,6 +42,10 @@ linters:
     - usestdlibvars
     - wastedassign
   settings:
+    forbidigo:
+      forbid:
+        - pattern: ^testing\.Short$
+          msg: use testutil.Short, which makes long tests opt-in
     depguard:
       rules:
         everywhere:

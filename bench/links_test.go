@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // Real nodes find each other's links, and a fetch misses nothing when one is cut.
@@ -20,8 +21,8 @@ func TestFetchSurvivesACutLink(t *testing.T) {
 		cutDelay = 100 * time.Millisecond
 	)
 	program := os.Getenv("KVTIER_BIN")
-	if testing.Short() || os.Geteuid() != 0 || program == "" {
-		t.Skip("needs root, KVTIER_BIN and a run without -short")
+	if testutil.Short() || os.Geteuid() != 0 || program == "" {
+		t.Skip("needs root, KVTIER_BIN and LONG_TESTS=1")
 	}
 
 	ctx, dir := t.Context(), t.TempDir()

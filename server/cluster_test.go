@@ -273,7 +273,7 @@ func TestExplain(t *testing.T) {
 		l.ReleaseAsync()
 	}
 
-	if testing.Short() {
+	if testutil.Short() {
 		return // the rest waits for failure detection
 	}
 

@@ -268,7 +268,7 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 
 	// The node closes the connection after 30 seconds. With -short, close it here instead of
 	// waiting.
-	if testing.Short() {
+	if testutil.Short() {
 		f.stop()
 	}
 	testutil.EventuallyWithin(t, 3*time.Minute, "all request memory is released", func() bool {

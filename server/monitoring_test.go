@@ -85,7 +85,7 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 // The node recalls memory from a tenant by asking its engines to unmap it. If an engine ignores the
 // request, the status names its tenant.
 func TestStatusReportsTenantThatKeepsRecalledMemory(t *testing.T) {
-	if testing.Short() {
+	if testutil.Short() {
 		t.Skip("the node waits 5 s before it reports the tenant")
 	}
 	t.Parallel()

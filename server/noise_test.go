@@ -72,7 +72,7 @@ func sendNoise(t *testing.T, network, address, preface string, seed uint64, roun
 			}
 
 			_, _ = conn.Write(b) // the other side may have closed it by then
-			if halfCloser, ok := conn.(interface{ CloseWrite() error }); ok && (round%2 == 0 || testing.Short()) {
+			if halfCloser, ok := conn.(interface{ CloseWrite() error }); ok && (round%2 == 0 || testutil.Short()) {
 				_ = halfCloser.CloseWrite()
 			}
 

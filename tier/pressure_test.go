@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/policy"
@@ -239,7 +240,7 @@ func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
 // The real cache gets nearly as many hits as a simulation of its eviction policy. In the cases with
 // disks, the disks provide the capacity and RAM is a quarter of their size.
 func TestHitRateMatchesTheSimulator(t *testing.T) {
-	if testing.Short() {
+	if testutil.Short() {
 		t.Skip("replays 70,000 blocks or more per case")
 	}
 
@@ -287,7 +288,7 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 // On chat traffic, two models with different page sizes get nearly as many hits as two with the
 // same size.
 func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
-	if testing.Short() {
+	if testutil.Short() {
 		t.Skip("copies several GiB")
 	}
 

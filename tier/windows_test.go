@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/storage"
@@ -217,7 +218,7 @@ func TestWindowRulesOnAFullNode(t *testing.T) {
 	t.Parallel()
 	for i, model := range tiertest.WindowModels {
 		for j, rule := range windowRules {
-			if testing.Short() && j%len(tiertest.WindowModels) != i {
+			if testutil.Short() && j%len(tiertest.WindowModels) != i {
 				continue // a short run tries each rule with one model
 			}
 			t.Run(model.Name+"/"+rule.name, func(t *testing.T) {

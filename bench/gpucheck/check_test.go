@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // runConformance passes the requested GPU ordinal to the conformance suite and disables the stub.
@@ -27,7 +29,7 @@ func TestConformanceDevice(t *testing.T) {
 
 // The parts that need no engine pass on the stub driver. A part that is left out or cannot run fails.
 func TestPackagedCheck(t *testing.T) {
-	if testing.Short() {
+	if testutil.Short() {
 		t.Skip("runs make gpu-check, which takes 15 s")
 	}
 
@@ -107,7 +109,7 @@ func TestPackagedCheck(t *testing.T) {
 
 // The package for arm64 has every program, including the conformance suite.
 func TestPackageForArm64(t *testing.T) {
-	if testing.Short() {
+	if testutil.Short() {
 		t.Skip("compiles the daemon for arm64")
 	}
 

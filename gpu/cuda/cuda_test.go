@@ -23,7 +23,7 @@ func TestDeviceOnStub(t *testing.T) {
 		Tolerance:  1e-5,
 		Operations: 100_000,
 	}
-	if testing.Short() {
+	if testutil.Short() {
 		target.Operations = 5000
 	}
 	gputest.Run(t, target)

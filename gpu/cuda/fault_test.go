@@ -18,6 +18,7 @@ import (
 	"unsafe"
 
 	"github.com/kvtier/kvtier/gpu"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // The CUresult codes that these tests inject or expect.
@@ -461,7 +462,7 @@ func TestStructsHaveTheDriversSizes(t *testing.T) {
 
 // Negative control: bugs injected into the kernels cause an error in the stub driver or wrong output.
 func TestStubDetectsInjectedKernelBugs(t *testing.T) {
-	if testing.Short() {
+	if testutil.Short() {
 		t.Skip("builds the stub once for each fault")
 	}
 

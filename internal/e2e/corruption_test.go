@@ -125,7 +125,7 @@ func TestCorruptionMatrix(t *testing.T) {
 			for offset, role := range []string{"the leader", "a follower"} {
 				name := fmt.Sprintf("%s %s on %s", kind.glob, fault.name, role)
 				applicable := !kind.isEmpty || fault.name == "deleted"
-				selected := !testing.Short() || slices.Contains(shortCases, name)
+				selected := !testutil.Short() || slices.Contains(shortCases, name)
 				if !applicable || !selected {
 					continue
 				}

@@ -43,7 +43,7 @@ var crashPageSizes = []int64{64 << 10, 13_000}
 func TestCrashRounds(t *testing.T) {
 	t.Parallel()
 	rounds := testutil.Rounds(5, 1)
-	if !testing.Short() {
+	if !testutil.Short() {
 		rounds = max(rounds, 20)
 	}
 

@@ -20,6 +20,7 @@ import (
 	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/workload"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -490,7 +491,7 @@ func TestClusterSurvivesFaults(t *testing.T) {
 // shouldSkip reports whether to skip entry i of a fault table. With -short only the first entry
 // runs. Entries that do not run by default need KVTIER_TORTURE, which "make torture" sets.
 func (c *faultCluster) shouldSkip(i int, runsByDefault, needsNetns bool) bool {
-	if (needsNetns && c.net == nil) || (testing.Short() && i > 0) {
+	if (needsNetns && c.net == nil) || (testutil.Short() && i > 0) {
 		return true
 	}
 	return !runsByDefault && os.Getenv("KVTIER_TORTURE") == ""

@@ -264,7 +264,7 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 
 	// Repeat the rollout with new addresses, as Kubernetes pods would get. Only gossip can then
 	// detect that the old addresses are dead.
-	for i := 0; i < len(r.Nodes) && !testing.Short(); i++ {
+	for i := 0; i < len(r.Nodes) && !testutil.Short(); i++ {
 		r.Nodes[i].Config.SetFlags(
 			"--peer-listen", r.address(rolloutNodes+i, peerPort),
 			"--gossip-listen", r.address(rolloutNodes+i, gossipPort),

@@ -53,21 +53,28 @@ func Seed(t testing.TB) uint64 {
 	return seed
 }
 
+// Short reports whether to leave out long tests and cases. It replaces testing.Short, so that a plain "go test ./..."
+// ends within Go's default timeout. LONG_TESTS=1 or KVTIER_TORTURE asks for a long run, and -short overrides both.
+func Short() bool {
+	wantsLong := os.Getenv("LONG_TESTS") == "1" || os.Getenv("KVTIER_TORTURE") != ""
+	return testing.Short() || !wantsLong //nolint:forbidigo // the only use
+}
+
 // SkipIfShort leaves a test that takes seconds of CPU time to "make test-e2e".
 func SkipIfShort(t testing.TB) {
 	t.Helper()
-	if testing.Short() {
-		t.Skip("skipped with -short")
+	if Short() {
+		t.Skip("a long test: needs LONG_TESTS=1, without -short")
 	}
 }
 
-// TuneForFakeTime saves CPU time under -short in a package that simulates clusters. Call it from TestMain.
+// TuneForFakeTime saves CPU time in a short run of a package that simulates clusters. Call it from TestMain.
 //
 // Goroutines in fake time mostly wake each other in turn, so further threads only spin, and their messages are
 // short-lived garbage. The long run keeps all threads, to find the bugs that need them.
 func TuneForFakeTime() {
 	flag.Parse()
-	if !testing.Short() {
+	if !Short() {
 		return
 	}
 	runtime.GOMAXPROCS(1)
@@ -80,10 +87,10 @@ func TuneForFakeTime() {
 	}
 }
 
-// Rounds returns the number of rounds for a randomized test: short under -short, otherwise full
+// Rounds returns the number of rounds for a randomized test: short in a short run, otherwise full
 // times KVTIER_TORTURE, if that is set.
 func Rounds(short, full int) int {
-	if testing.Short() {
+	if Short() {
 		return short
 	}
 	if factor, err := strconv.Atoi(os.Getenv("KVTIER_TORTURE")); err == nil && factor > 0 {

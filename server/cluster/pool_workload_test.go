@@ -114,7 +114,7 @@ func (tc *testCluster) spilledAndEvicted() (spilled, evicted int64) {
 // Four nodes hit about as often as one cache of their total size, however requests are routed. Evenly
 // loaded nodes spill next to nothing.
 func TestClusterHitsLikeOneCache(t *testing.T) {
-	if testing.Short() {
+	if testutil.Short() {
 		t.Skip("replays 3,000 requests five times")
 	}
 

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
@@ -188,7 +189,7 @@ func TestKilledAtEachState(t *testing.T) {
 			states = allStates
 		case len(states) == 0:
 			continue
-		case testing.Short():
+		case testutil.Short():
 			states = []string{c.shortState}
 		}
 		t.Run(fmt.Sprintf("%s, restarts: %v", c.victim, c.restarts),

@@ -13,6 +13,7 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 )
@@ -328,7 +329,7 @@ func TestOwnershipIsLinearizable(t *testing.T) {
 	t.Parallel()
 	first, _ := clustertest.Seeds(1, 1)
 	operations := 2000
-	if testing.Short() {
+	if testutil.Short() {
 		operations = 300
 	} else if os.Getenv("KVTIER_TORTURE") != "" {
 		operations = 10_000

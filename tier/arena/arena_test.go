@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/tier/storage"
@@ -28,7 +29,7 @@ func (m emptyMemory) Close() error                 { return nil }
 func TestLargeNode(t *testing.T) {
 	const gib, page = 1 << 30, 5 << 20
 	budget := int64(1024 * gib)
-	if testing.Short() {
+	if testutil.Short() {
 		budget /= 8
 	}
 

@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 func TestModulesAreComplete(t *testing.T) {
@@ -78,7 +80,7 @@ func TestPTXMatchesSourceHashes(t *testing.T) {
 
 // Recompiling the sources reproduces the checked-in PTX.
 func TestPTXIsCurrent(t *testing.T) {
-	if testing.Short() {
+	if testutil.Short() {
 		t.Skip("compiles the kernels; run make ptx-check")
 	}
 	clang, err := exec.LookPath("clang-19")
@@ -122,7 +124,7 @@ func TestPTXIsCurrent(t *testing.T) {
 
 // Assembles the PTX for sm_80 and sm_90, and fails on any stack frame or register spill.
 func TestPTXAssembles(t *testing.T) {
-	if testing.Short() {
+	if testutil.Short() {
 		t.Skip("compiles the kernels; run make ptx-check")
 	}
 	ptxas, err := exec.LookPath("ptxas")

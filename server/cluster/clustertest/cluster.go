@@ -173,7 +173,7 @@ func Seeds(short, full int) (first uint64, count int) {
 		return cmp.Or(seed, uint64(time.Now().UnixNano())), torture
 	case seed != 0:
 		return seed, 1
-	case testing.Short():
+	case testutil.Short():
 		return 1, short
 	default:
 		return 1, full

@@ -137,7 +137,7 @@ func TestDamagedStoresNeverReturnWrongData(t *testing.T) {
 		}
 
 		for offset := range len(intact) {
-			if testing.Short() && offset%5 != 0 && len(intact) > 400 {
+			if testutil.Short() && offset%5 != 0 && len(intact) > 400 {
 				continue
 			}
 

@@ -421,7 +421,7 @@ func TestDeadlineDuringEvacuation(t *testing.T) {
 		{NodeBytesPerSecond: 25 * pageBytes, DeadlineMs: 12_000},
 		{NodeBytesPerSecond: pageBytes / 2},
 	} {
-		if testing.Short() && options.DeadlineMs == 0 {
+		if testutil.Short() && options.DeadlineMs == 0 {
 			continue // ten minutes of gossip and heartbeats take long even in fake time
 		}
 		withCluster(t, 3, func(t *testing.T, tc *testCluster) {

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
@@ -50,7 +51,7 @@ func TestMarksOnFullNodes(t *testing.T) {
 			return slices.Collect(model.Writes(first, end, end))
 		}}
 	}
-	if testing.Short() {
+	if testutil.Short() {
 		layouts = map[string]layout{"recurrent": layouts["recurrent"]}
 	}
 

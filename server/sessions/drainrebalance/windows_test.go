@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
@@ -37,7 +38,7 @@ func TestWindowsOnFullNodes(t *testing.T) {
 		"drain":                  (*windowCluster).testDrain,
 	}
 	models := tiertest.WindowModels
-	if testing.Short() {
+	if testutil.Short() {
 		models = models[len(models)-1:]
 	}
 
