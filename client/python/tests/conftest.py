@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import re
+import sys
 import time
 import urllib.error
 import urllib.request
@@ -26,6 +27,9 @@ from kvtier.v1 import pages_pb2
 # The test models are tiny. Extra threads only add synchronization, which makes them ten times
 # slower on a busy machine.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+# vLLM caches what it knows of each architecture. Two releases that share the cache invalidate each other's entries.
+os.environ.setdefault("VLLM_CACHE_ROOT", str(Path(sys.prefix, "vllm-cache")))
 
 # Child processes import this file and the support code, and so do engines whose configuration names a test's module.
 _paths = os.environ.get("PYTHONPATH"), str(SUPPORT), str(SUPPORT.parent)

@@ -13,6 +13,8 @@ import sys
 import time
 from typing import Any
 
+import forked
+
 ENVIRONMENT = {
     "VLLM_CPU_KVCACHE_SPACE": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
@@ -87,8 +89,8 @@ def generate(llm: Any, prompts: list[list[int]], new: int = 16, params: Any = No
 
 def run_child(weights: str, socket: str, prompts: list[list[int]], **options: Any) -> subprocess.CompletedProcess[str]:
     """Run `main` in a subprocess with the given prompts and options."""
-    args = [sys.executable, __file__, weights, socket, json.dumps({"prompts": prompts, **options})]
-    return subprocess.run(args, capture_output=True, text=True, timeout=900)
+    args = [__file__, weights, socket, json.dumps({"prompts": prompts, **options})]
+    return forked.run("vllm", args, os.environ | ENVIRONMENT, timeout=900)
 
 
 def parse_report(child: subprocess.CompletedProcess[str], label: str) -> Any:

@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import forked
 import pytest
 from conftest import eventually
 from launcher import BINARY, ROOT, Node, Nodes
@@ -38,6 +39,7 @@ class HTTPServer:
     """A server process that takes a host and a port as flags."""
 
     health_path = "/health"
+    forked_from: str | None = None  # the engine whose preloaded parent runs the command, which is then a Python script
 
     def __init__(self, command: list[str], env: Mapping[str, str], log: Path, flag_prefix: str = "--") -> None:
         port = reserve_address().rpartition(":")[2]
@@ -45,6 +47,9 @@ class HTTPServer:
         self.headers = {"Content-Type": "application/json"}
         self._log = log
         address = [f"{flag_prefix}host=127.0.0.1", f"{flag_prefix}port={port}"]
+        if self.forked_from:
+            self._process = forked.Process(self.forked_from, command + address, env, log, log)
+            return
         with open(log, "w") as out:
             self._process = subprocess.Popen(command + address, stdout=out, stderr=out, env=env, start_new_session=True)
 

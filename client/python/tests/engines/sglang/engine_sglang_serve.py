@@ -9,7 +9,6 @@ import os
 import pickle  # noqa: TID251  # SGLang's format for tensors
 import re
 import shlex
-import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -47,13 +46,14 @@ ADMIN_KEY = "test"  # SGLang pauses only for an administrator
 
 class SGLang(HTTPServer):
     health_path = "/v1/loads"
+    forked_from = "sglang"
 
     def __init__(self, directory: Path, flags: list[str]) -> None:
-        program = [sys.executable, str(SUPPORT / "sglang_cpu.py")]
+        program = str(SUPPORT / "sglang_cpu.py")
         names = ["--model-path", MODEL, "--served-model-name", SERVED_NAME, "--admin-api-key", ADMIN_KEY]
         sglang_writer.install(directory / "site")
         env = os.environ | {"PYTHONPATH": os.pathsep.join([str(directory / "site"), os.environ.get("PYTHONPATH", "")])}
-        super().__init__([*program, *names, *flags, *CPU_FLAGS], env, directory / "log")
+        super().__init__([program, *names, *flags, *CPU_FLAGS], env, directory / "log")
         self.headers["Authorization"] = f"Bearer {ADMIN_KEY}"
 
     def generate(self, prompt: list[int], new: int = 16, **fields: Any) -> tuple[list[int], int]:

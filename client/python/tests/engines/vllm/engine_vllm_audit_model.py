@@ -8,20 +8,30 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import random
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pydoc_data.topics import topics
 from typing import Any
 from unittest import mock
 
+import forked
 import huggingface_hub
 import numpy as np
 import pytest
 import torch
 import transformers as hf
-from engine_vllm_child import BLOCK, parse_report, sampling, scheduler, start_engine, step_until_idle, transfer_config
+from engine_vllm_child import (
+    BLOCK,
+    ENVIRONMENT,
+    parse_report,
+    sampling,
+    scheduler,
+    start_engine,
+    step_until_idle,
+    transfer_config,
+)
 from launcher import Nodes
 
 from kvtier._integration import blocks
@@ -45,9 +55,9 @@ Run = Callable[[str], dict[str, Any]]
 def run() -> Iterator[Run]:
     weights = huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
     with contextlib.closing(Nodes()) as nodes:
-        command = [sys.executable, __file__, weights, nodes(ram="1GiB").socket]
+        command = [__file__, weights, nodes(ram="1GiB").socket]
         yield lambda scenario: parse_report(
-            subprocess.run([*command, scenario], capture_output=True, text=True, timeout=3600), "RESULT"
+            forked.run("vllm", [*command, scenario], os.environ | ENVIRONMENT, timeout=3600), "RESULT"
         )
 
 

@@ -56,6 +56,8 @@ def environment(node: Node, site: Path) -> dict[str, str]:
 class Server(HTTPServer):
     """A `vllm serve` process in dev mode, which allows resetting its prefix cache over HTTP."""
 
+    forked_from = "vllm"
+
     def __init__(self, node: Node, weights: str, directory: Path, flags: list[str]) -> None:
         directory.mkdir(exist_ok=True)
         vllm = str(Path(sys.executable).with_name("vllm"))
