@@ -19,7 +19,7 @@ import (
 func TestGrantsOnPublicTraces(t *testing.T) {
 	testutil.SkipIfShort(t)
 	t.Parallel()
-	for _, c := range []struct {
+	for _, c := range testutil.StudyCases([]struct {
 		trace   string
 		blocks  int64
 		maxLoss float64 // of the hit rate, with the default lifetime of 5 minutes
@@ -27,7 +27,7 @@ func TestGrantsOnPublicTraces(t *testing.T) {
 		{"agent_trace.jsonl.gz", 8000, 0.015},
 		{"agent_trace.jsonl.gz", 16_000, 0.005},
 		{"conversation_trace.jsonl", 5859, 0.015},
-	} {
+	}) {
 		file, err := os.Open(testutil.PublicTrace(t, c.trace))
 		if err != nil {
 			t.Fatal(err)

@@ -95,7 +95,7 @@ func hybridPrefill(t *testing.T, conversations int, withPartial bool) (ratio flo
 
 func TestPartialBlocksDoNotHarmAFullCache(t *testing.T) {
 	testutil.SkipIfShort(t)
-	for _, conversations := range []int{48, 96, 128} {
+	for _, conversations := range testutil.StudyCases([]int{96, 48, 128}) {
 		t.Run(fmt.Sprint(conversations), func(t *testing.T) {
 			with, without := hybridPrefill(t, conversations, true), hybridPrefill(t, conversations, false)
 			t.Logf("prefill is %.2f times the minimum with partial blocks, and %.2f without", with, without)

@@ -246,17 +246,17 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 
 	agents := sim.Agent().Generate(1 /* seed */, sim.PublicBlockTokens)
 	agents.Requests = agents.Requests[:1500]
-	for _, c := range []struct {
+	for _, c := range testutil.StudyCases([]struct {
 		name        string
 		trace       sim.Trace
 		capacity    int64 // blocks
 		disks, step int
 	}{
-		{"chat in RAM", chatTrace(), 8000, 0, 4},
 		{"chat on disks", chatTrace(), 8000, 4, 8},
+		{"chat in RAM", chatTrace(), 8000, 0, 4},
 		{"agents in RAM", agents, 2000, 0, 16},
 		{"agents on disks", agents, 4000, 4, 16},
-	} {
+	}) {
 		t.Run(c.name, func(t *testing.T) {
 			want, err := sim.Replay(policy.Default, c.capacity, c.trace)
 			if err != nil {

@@ -137,7 +137,9 @@ func serveTurn(cache *testCache, turn agentTurn) (prefilled int) {
 func TestPrefillUnderAWriteBudget(t *testing.T) {
 	testutil.SkipIfShort(t)
 	turns := daysOfAgents(t)
-	for driveWrites, maxPrefill := range map[int64]float64{0: 1.05, 1: 7.8, 3: 4.8} {
+	maxPrefills := map[int64]float64{0: 1.05, 1: 7.8, 3: 4.8}
+	for _, driveWrites := range testutil.StudyCases([]int64{3, 1, 0}) {
+		maxPrefill := maxPrefills[driveWrites]
 		t.Run(fmt.Sprint(driveWrites), func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {

@@ -2,7 +2,7 @@
 
 .PHONY: bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-sglang bench-plots \
 	gpu-check test-bench test-bench-record test-bench-scale test-bench-peers test-bench-vllm test-bench-cluster \
-	test-bench-sglang test-bench-plots
+	test-bench-sglang test-bench-plots bench-studies
 
 # Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
 SCALE        ?= 1
@@ -43,6 +43,17 @@ bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes
 bench-sglang: build $(ENGINES)/ready ## Compare SGLang's prefill with kvtier and with HiCache (about half an hour)
 	OMP_NUM_THREADS=1 GOMAXPROCS=1 PYTHONPATH=bench/scripts:client/python/src:client/python/tests/support:$(ENGINES)/sglang \
 		$(ENGINE_PYTHON) -m hicache --json $(RESULTS)/sglang.json $(BENCHFLAGS)
+
+# The test suites run one small case of each study. Each Go test that calls testutil.StudyCases belongs here.
+GO_STUDIES := ClusterHitsLikeOneCache|SimulatorPredictsThreeNodes|WindowedPrefill|GrantsOnPublicTraces
+GO_STUDIES := $(GO_STUDIES)|HitRateMatchesTheSimulator|PartialBlocksDoNotHarm|PrefillUnderAWriteBudget|CapacityPredictsReplay
+
+bench-studies: build $(PINNED)/ready ## Run every case of the studies of hit rates, and check their bounds (needs the public traces)
+	@! .ci/lacking $@ | sed 's/^/$@ needs /' | grep .
+	STUDIES=1 $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 2h -v -run '$(GO_STUDIES)' $(TESTFLAGS) \
+		./tier ./server/cluster ./internal/e2e
+	$(call wheel-pytest,$(PINNED)) -s -m '' $(call engine-tests,engine_vllm_hybrid_prefill.py)
+	$(call wheel-pytest,$(PINNED)) -s -m '' $(call engine-tests,engine_vllm_capacity.py)
 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py
@@ -98,7 +109,7 @@ test-bench-vllm: $(ENGINES)/ready
 		BENCHFLAGS='$(TINY_CHATS) --modes none offloading_cpu offloading_file copy in_place'
 	$(RUN_TINY) bench-vllm RESULTS=$(TINY)/lmcache BENCHFLAGS='$(TINY_CHATS) --modes lmcache'
 
-test-bench-cluster:
+test-bench-cluster: $(ENGINES)/ready
 	rm -f $(TINY)/results/cluster.json
 	$(RUN_TINY) bench-cluster BENCHFLAGS="--runs 1 --requests 20 $(TINY_CLUSTER_CASES:%='%')"
 
@@ -106,7 +117,7 @@ test-bench-cluster:
 TINY_SGLANG_CASES := two-engines-disk/* windowed/kvtier-exclusive recurrent/write_back recurrent/kvtier-exclusive \
 	dense/kvtier disk/write_back two-engines/write_through
 
-test-bench-sglang:
+test-bench-sglang: $(ENGINES)/ready
 	rm -f $(TINY)/results/sglang.json
 	$(RUN_TINY) bench-sglang BENCHFLAGS="--window 1 --rows 40 $(TINY_SGLANG_CASES:%='%')"
 

@@ -4,7 +4,8 @@
 
 # Needs micromamba, to install SeaweedFS.
 test-s3: $(SEAWEED)/ready ## Test the object store on SeaweedFS, behind a proxy that injects faults
-	PATH="$(CURDIR)/$(SEAWEED)/bin:$$PATH" $(GO_TEST) -tags s3 -count=1 -run ObjectStoreOnS3 $(TESTFLAGS) ./server
+	PATH="$(CURDIR)/$(SEAWEED)/bin:$$PATH" \
+		$(GO_TEST) -tags s3,invariants -count=1 -run ObjectStoreOnS3 $(TESTFLAGS) ./server
 
 # Needs micromamba, to install Helm and GoReleaser. It builds for amd64 and arm64.
 test-deploy: build dist $(K8S)/ready ## Test the Helm chart's templates and the packages

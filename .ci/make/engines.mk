@@ -50,6 +50,10 @@ test-engine-sglang-saves: build $(ENGINES)/ready ## Test the linker's repeated s
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 $(PYTESTFLAGS) \
 		client/python/tests/engines/sglang/engine_sglang_saves.py
 
+.PHONY: test-rehearsals
+test-rehearsals: build $(ENGINES)/ready ## Run the examples, guides and GPU checks that test-engine-examples leaves out
+	$(WITH_DAEMON) $(ENGINE_PYTHON) -m pytest -m rehearsal $(PYTESTFLAGS) $(call engine-tests,$(tests-examples))
+
 test-engine-run: wheel
 test-engine-events: $(ENGINES)/llmd
 test-engine-llmd: test-llmd-picker
@@ -68,10 +72,9 @@ test-llmd-picker: ## Test the plug-in for llm-d, and build the picker that test-
 WHEEL_ENV := VLLM_TARGET_DEVICE=cpu CUDA_VISIBLE_DEVICES= TRITON_INTERPRET=1 $(WITH_STUB) $(WITH_DAEMON) \
 	PYTHONDONTWRITEBYTECODE=
 
-# These test the official wheel in the environment $1, and print its version.
+# These test the official wheel in the environment $1, with the further tests $2, and print its version.
 wheel-pytest = $(WHEEL_ENV) $1/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
-test-wheel-in = $(wheel-pytest) $(call engine-tests,$(tests-scheduling) engine_vllm_tier.py \
-	engine_vllm_stalls.py) && \
+test-wheel-in = $(wheel-pytest) $(call engine-tests,$(tests-scheduling) engine_vllm_tier.py $2) && \
 	$(wheel-pytest) client/python/tests/engines/vllm/engine_vllm_triton.py
 vllm-version-in = $1/bin/python -c 'import importlib.metadata as m; print(m.version("vllm"))'
 
@@ -82,7 +85,7 @@ test-engine-pinned: build $(CUDA_STUB) $(PINNED)/ready ## Test the vLLM adapters
 test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest release, if it is not the pinned one
 	$(call install-vllm,$(LATEST),--upgrade-package vllm vllm)
 	if [ "$$($(call vllm-version-in,$(LATEST)))" = $(PINNED_VLLM) ]; then echo "$(PINNED_VLLM) is the newest"; \
-		else $(call test-wheel-in,$(LATEST)); fi
+		else $(call test-wheel-in,$(LATEST),engine_vllm_stalls.py); fi
 
 test-vllm-releases: build $(PINNED)/ready ## Check each supported vLLM release's page formats and scheduler
 	$(call wheel-pytest,$(PINNED)) client/python/tests/engines/vllm/engine_vllm_releases.py
@@ -107,12 +110,9 @@ test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM conn
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engines/sglang/engine_sglang_budgets.py
 
-# The replays with nodes of 1 GiB take several minutes, and so do the costs of all models' saves and their
-# checks. .ci/run leaves them out, except for DeepSeek-V4's costs.
-# Of SGLang's recipes, which need a process for each rank, it runs two.
 test-shapes: build $(PINNED)/ready $(ENGINES)/ready ## Test public models and SGLang's recipes at their real size, and the hits of recurrent hybrids
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engines/vllm/engine_vllm_shapes.py
-	$(call wheel-pytest,$(PINNED)) $(addprefix client/python/tests/engines/vllm/engine_vllm_,hybrid.py hybrid_prefill.py)
+	$(call wheel-pytest,$(PINNED)) client/python/tests/engines/vllm/engine_vllm_hybrid_prefill.py
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engines/sglang/engine_sglang_recipes.py

@@ -1,9 +1,13 @@
 ##@ Packages and releases
 
-.PHONY: static wheel dist dist-packages release-draft shared-by-lanes test-all
+.PHONY: static test-static wheel dist dist-packages release-draft shared-by-suites test-all
 
 static: ## Build bin/kvtier-static, a static binary without CUDA or RDMA support
 	$(GO) build -tags nocuda -ldflags '$(LDFLAGS)' -o bin/kvtier-static ./cmd/kvtier
+
+test-static: static
+	readelf -lW bin/kvtier-static >bin/static-headers
+	! grep INTERP bin/static-headers
 
 WHEEL_WORK := bin/wheel-work
 
@@ -28,8 +32,8 @@ release-draft: ## Upload dist/ as a draft of the GitHub release for the current 
 		awk -v version=$${tag#v} '/^## / { inside = ($$2 == version); next } inside' CHANGELOG.md | \
 		gh release create $$tag dist/* --draft --verify-tag --notes-file -
 
-# test-all makes these before it starts its lanes, which would otherwise both write them.
-shared-by-lanes: build $(STUB_IF_AMD64) $(PYENV)/ready $(NGINX)
+# test-all makes these before it starts its workers, which would otherwise both write them.
+shared-by-suites: build $(STUB_IF_AMD64)
 
 test-all: ## Run the suites (or SUITES) whose files have changed since they passed, and print each one's result and time
 	@$(PYTHON) .ci/test-all $(SUITES)

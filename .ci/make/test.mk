@@ -51,9 +51,17 @@ RACE_TEST      := $(WITH_STUB) CGO_ENABLED=1 $(GO_TEST) -race -tags pebblegozstd
 RACE_FLAGS     ?= -short -timeout 20m
 FAKE_TIME_PKGS := /server/(cluster(/(directory|member|peer|transport))?|sessions(/drainrebalance)?)$$
 
-# -count=1 is needed because the test cache does not notice a rebuilt daemon.
-test-e2e-go: build $(STUB_IF_AMD64)
-	$(WITH_STUB) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 30m $(TESTFLAGS) $(PKGS)
+# The daemons that the long tests start have assertions too.
+WITH_CHECKED_DAEMON := KVTIER_BIN="$(CURDIR)/bin/invariants/kvtier"
+
+.PHONY: build-invariants
+build-invariants:
+	$(GO) build -tags invariants -ldflags '$(LDFLAGS)' -o bin/invariants/ ./cmd/kvtier ./cmd/kvtier-bench
+
+# -count=1 is needed because the test cache does not notice a rebuilt daemon. The GPU check's test uses Python.
+test-e2e-go: build-invariants $(STUB_IF_AMD64) $(PYENV)/ready
+	$(WITH_STUB) $(WITH_CHECKED_DAEMON) $(GO_TEST) -tags e2e,invariants -count=1 -timeout 30m $(TESTFLAGS) $(PKGS)
+	@.ci/lacking $@ | sed 's/^/INCOMPLETE: skipped the tests that need /'
 
 test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(NGINX)
 	$(PYTEST) -m e2e
@@ -76,7 +84,8 @@ BUG       ?=
 
 simulator:
 	$(GO) run ./internal/check/failpoint/overlay -simulation bin/simulation
-	$(GO_TEST) -c -tags simulation -overlay bin/simulation/overlay.json -ldflags -w -o $(SIMULATOR) ./internal/simulation
+	$(GO_TEST) -c -tags simulation,invariants -overlay bin/simulation/overlay.json \
+		-ldflags -w -o $(SIMULATOR) ./internal/simulation
 
 simulate: simulator ## Run whole clusters under random operations and faults, in fake time, from SEEDS
 	$(SIMULATOR) -test.v -test.run '^TestSeeds$$' -seeds '$(SEEDS)' -scenario '$(SCENARIO)' -bug '$(BUG)'
@@ -97,7 +106,7 @@ test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous relea
 	cd $(UPGRADE) && awk '$$1 == "Current" { printf "%s", $$4 }' source/internal/release/release.go >released-version
 	mv $(UPGRADE)/source/client/python/src $(UPGRADE)/python-released && rm -rf $(UPGRADE)/source
 	cp -r client/python/src $(UPGRADE)/python-current
-	$(GO) $(UPGRADE_BUILD) -o $(UPGRADE)/current ./cmd/kvtier
+	$(GO) $(UPGRADE_BUILD) -tags invariants -o $(UPGRADE)/current ./cmd/kvtier
 	$(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE)
 	$(GO) $(UPGRADE_BUILD) -overlay $(UPGRADE)/overlay.json -o $(UPGRADE)/next ./cmd/kvtier
 	KVTIER_BIN=$(UPGRADE)/current KVTIER_UPGRADE=$(UPGRADE) KVTIER_PYTHON="$(CURDIR)/$(PYENV)/bin/python" \
@@ -120,8 +129,9 @@ test-wheel: wheel
 
 SOAK ?= 20m
 
-soak: build ## Run a cluster under kills, pauses and partitions, and report its resource use over time
-	KVTIER_SOAK=$(SOAK) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 24h -v -run TestSoak ./internal/e2e
+soak: build-invariants ## Run a cluster under kills, pauses and partitions, and report its resource use over time
+	KVTIER_SOAK=$(SOAK) $(WITH_CHECKED_DAEMON) \
+		$(GO_TEST) -tags e2e,invariants -count=1 -timeout 24h -v -run TestSoak ./internal/e2e
 
 SEED   ?= 0
 ROUNDS ?= 200

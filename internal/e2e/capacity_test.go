@@ -23,7 +23,8 @@ func TestCapacityPredictsReplay(t *testing.T) {
 	}
 	trace.Requests = trace.Requests[:4000]
 
-	for _, size := range []struct{ ram, nvme int64 }{{8 << 20, 0}, {32 << 20, 0}, {96 << 20, 0}, {8 << 20, 64 << 20}} {
+	sizes := []struct{ ram, nvme int64 }{{8 << 20, 64 << 20}, {8 << 20, 0}, {32 << 20, 0}, {96 << 20, 0}}
+	for _, size := range testutil.StudyCases(sizes) {
 		t.Run(fmt.Sprintf("ram-%d-nvme-%d", size.ram>>20, size.nvme>>20), func(t *testing.T) {
 			cfg := smallReplay(t)
 			cfg.Trace, cfg.Requests = trace, 0

@@ -68,6 +68,15 @@ func SkipIfShort(t testing.TB) {
 	}
 }
 
+// StudyCases returns the cases to run of a study of hit rates. "make bench-studies" sets STUDIES=1, and gets them all.
+// The test suites get only the first, which guards against regressions.
+func StudyCases[Case any](cases []Case) []Case {
+	if os.Getenv("STUDIES") == "1" {
+		return cases
+	}
+	return cases[:1]
+}
+
 // TuneForFakeTime saves CPU time in a short run of a package that simulates clusters. Call it from TestMain.
 //
 // Goroutines in fake time mostly wake each other in turn, so further threads only spin, and their messages are

@@ -47,7 +47,7 @@ func TestSimulatorPredictsThreeNodes(t *testing.T) {
 	agent.ArrivalMS /= 4
 	traces := map[string]sim.Trace{"agent": agent.Generate(1, 2048), "chat": sim.Chat().Generate(1, 1024)}
 
-	for _, test := range []struct {
+	for _, test := range testutil.StudyCases([]struct {
 		Trace, Route    string
 		RAMMiB, DiskMiB int64
 	}{
@@ -56,7 +56,7 @@ func TestSimulatorPredictsThreeNodes(t *testing.T) {
 		{"agent", sim.RouteRoundRobin, 4, 0},
 		{"agent", sim.RoutePrefix, 1, 4},
 		{"chat", sim.RouteRandom, 1, 8},
-	} {
+	}) {
 		t.Run(fmt.Sprint(test), func(t *testing.T) {
 			trace := traces[test.Trace]
 			trace.Requests, trace.FullBlocksOnly = trace.Requests[:1500], false

@@ -115,7 +115,7 @@ func (tc *testCluster) spilledAndEvicted() (spilled, evicted int64) {
 // loaded nodes spill next to nothing.
 func TestClusterHitsLikeOneCache(t *testing.T) {
 	if testutil.Short() {
-		t.Skip("replays 3,000 requests five times")
+		t.Skip("replays 3,000 requests per case")
 	}
 
 	const nodes = 4
@@ -132,24 +132,24 @@ func TestClusterHitsLikeOneCache(t *testing.T) {
 		func(_ *testing.T, tc *testCluster) { oneCacheHits = tc.replay(prompts, toFirstNode) },
 	)
 
-	for _, test := range []struct {
+	for _, test := range testutil.StudyCases([]struct {
 		name     string
 		route    routing
 		minRatio float64
 		isEven   bool
 	}{
-		{"one_node", toFirstNode, 0.85, false},
-		{"prefill_decode", func(p prompt, _ *rand.Rand) (int, int) {
-			return int(p.conversation % 2), 2 + int(p.conversation%2)
-		}, 0.88, false},
 		{"random", func(_ prompt, dice *rand.Rand) (int, int) {
 			node := dice.IntN(nodes)
 			return node, node
 		}, 0.90, true},
+		{"one_node", toFirstNode, 0.85, false},
+		{"prefill_decode", func(p prompt, _ *rand.Rand) (int, int) {
+			return int(p.conversation % 2), 2 + int(p.conversation%2)
+		}, 0.88, false},
 		{"sticky", func(p prompt, _ *rand.Rand) (int, int) {
 			return int(p.conversation % nodes), int(p.conversation % nodes)
 		}, 0.96, true},
-	} {
+	}) {
 		t.Run(test.name, func(t *testing.T) {
 			withCluster(t, nodes, sized(1), func(t *testing.T, tc *testCluster) {
 				// Nodes that fill up first spill to the others, so count spills only once all are full.

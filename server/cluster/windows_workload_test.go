@@ -11,11 +11,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-var windowSamples = flag.Int("window-samples", 0,
-	"run every case of TestWindowedPrefill, and judge the median of 1 or 3 samples; each takes about five minutes")
-
-// routineStudies run even without -window-samples, on one sample.
-var routineStudies = []string{"ample/documents", "one/chat", "one/documents", "three/agents"}
+var windowSamples = flag.Int("window-samples", 1,
+	"judge TestWindowedPrefill by the median of 1 or 3 samples; with all cases, each takes about five minutes")
 
 // windowedStudy is a replay of a windowed model's traffic on nodes without disks.
 type windowedStudy struct {
@@ -43,7 +40,8 @@ func TestWindowedPrefill(t *testing.T) {
 		reasoning = chatStyle{dropsReasoning: true}.generate
 		template  = chatStyle{dropsReasoning: true, templateTokens: 4}.generate
 	)
-	for _, study := range []windowedStudy{
+	for _, study := range testutil.StudyCases([]windowedStudy{
+		{name: "three/agents", traffic: agentTrace, nodes: 3, ramMiB: 15, overMooncake: 0.90},
 		{name: "ample/chat", traffic: chatTrace, nodes: 1, ramMiB: ample, overMinimum: 1.05},
 		{name: "ample/synthetic", traffic: syntheticTrace, nodes: 1, ramMiB: ample, overMinimum: 1.05},
 		{name: "ample/documents", traffic: documentQuestions, nodes: 1, ramMiB: ample, overMinimum: 1.05},
@@ -53,7 +51,6 @@ func TestWindowedPrefill(t *testing.T) {
 		{name: "one/agents", traffic: agentTrace, nodes: 1, ramMiB: 15, overMooncake: 0.90, savedShare: 1.0 / 3},
 		{name: "one/documents", traffic: documentQuestions, nodes: 1, ramMiB: 48, overMinimum: 1.10},
 
-		{name: "three/agents", traffic: agentTrace, nodes: 3, ramMiB: 15, overMooncake: 0.90},
 		{name: "three/agents_sticky", traffic: agentTrace, nodes: 3, ramMiB: 15, isSticky: true, overMooncake: 0.90},
 
 		// The bounds above are requirements. Those below are 5 to 10% above the results in docs/benchmarks.md, some
@@ -70,15 +67,12 @@ func TestWindowedPrefill(t *testing.T) {
 		{name: "three/edits", traffic: edits, nodes: 3, ramMiB: 48, overMooncake: 1.10},
 		{name: "three/reasoning", traffic: reasoning, nodes: 3, ramMiB: 48, overMooncake: 1.25},
 		{name: "three/template", traffic: template, nodes: 3, ramMiB: 48, overMooncake: 1.20},
-	} {
+	}) {
 		t.Run(study.name, study.run)
 	}
 }
 
 func (s windowedStudy) run(t *testing.T) {
-	if *windowSamples == 0 && !slices.Contains(routineStudies, s.name) {
-		t.Skip("needs -window-samples")
-	}
 	samples := min(max(*windowSamples, 1), maxSamples)
 
 	var overMinimum, overMooncake, savedShares []float64

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -15,14 +16,19 @@ from launcher import ROOT
 
 CI = ROOT / ".ci"
 TESTS = "client/python/tests"
+PACKAGE = "client/python/src/kvtier"
 
 FILES = {
     ".gitignore": "bin",
     ".ci/suites": """
-all,ci main   -            unit
-all    main   -            tagged
-all    engine docs/notes/* python SEEDS='1 2'
-ci     engine -            python
+all,ci - - unit
+all - deploy tagged
+all - vllm,docs/notes/* python SEEDS='1 2'
+ci - - python
+all,weekly - examples/demo.* rehearsal
+locked dist - first
+locked dist - second
+locked - - third
 """,
     # A test gives a suite its behaviour by writing a script to bin/TARGET.
     "Makefile": f"""
@@ -31,7 +37,7 @@ BUILT :=
 RUN = echo $@ >>bin/ran; [ ! -e bin/$@ ] || sh bin/$@
 build:
 \t$(if $(BUILT),,echo $(VERSION) >>bin/builds)
-shared-by-lanes: build
+shared-by-suites: build
 \ttest ! -e bin/broken
 unit: build
 \t$(RUN) # go test $(NARROW) ./...
@@ -40,7 +46,11 @@ tagged: build
 \t\t# ./a
 python: build
 \t$(RUN) # pytest {TESTS}/first.py
-unlisted test-engine-latest:
+first third: bin/tool/ready
+bin/tool/ready:
+\tmkdir bin/tool; echo installed$(BUILT) >>bin/ran
+\ttouch $@
+unlisted rehearsal first second third test-shapes test-engine-latest:
 \t$(RUN)
 .PHONY: build
 """,
@@ -52,6 +62,7 @@ unlisted test-engine-latest:
     f"{TESTS}/first.py": '"""See other.py."""\nfrom second import x\nload("by_name:Class")',
     f"{TESTS}/second.py": 'run("sample.py")',
     "examples/sample.py": 'import third\nread("table.md")',
+    "examples/demo.py": "",
     "docs/steps.md": "See unused.md.",
 }
 ALL = "python tagged unit"
@@ -72,7 +83,8 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, text in FILES.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
-    shell(f"mkdir bin docs/notes && git init -q && {COMMIT}")
+    shell(f"mkdir -p bin deploy docs/notes internal/release {PACKAGE} && git init -q && {COMMIT}")
+    shell("git rev-parse HEAD >internal/release/released-commit")
 
 
 def run(*targets: str, status: int = 0, **environment: str) -> str:
@@ -85,8 +97,10 @@ def run(*targets: str, status: int = 0, **environment: str) -> str:
 def test_change_invalidates_the_suites_that_use_it(repository: None) -> None:
     assert run() == ALL
     for change, expected in [
-        (f"touch docs/unused.md {TESTS}/other.py && {COMMIT}", ""),
+        (f"touch docs/unused.md {TESTS}/other.py {PACKAGE}/sglang.py examples/unused.py && {COMMIT}", ""),
         ("echo >>a/a.go", ALL),
+        (f"touch {PACKAGE}/client.py", "python"),
+        (f"touch {PACKAGE}/vllm_tier.py deploy/nginx.conf", "python tagged"),
         ("touch a/embedded.md", ALL),
         ("echo >>a/either_test.go", "tagged unit"),
         (f"rm a/b/b_test.go; touch {TESTS}/conftest.py", "python unit"),
@@ -127,9 +141,42 @@ def test_continues_after_a_failure_and_resumes(repository: None, failing: str, s
     assert run(*targets) == failing
 
 
-def test_lanes_run_side_by_side_on_one_build(repository: None) -> None:
-    for suite, other in (("unit", "python"), ("python", "tagged")):
-        Path("bin", suite).write_text(f"timeout 60 sh -c 'until grep -q {other} bin/ran; do sleep 0.01; done'")
+def test_suite_without_its_traces_fails_the_run(repository: None) -> None:
+    assert run("test-shapes", status=1, KVTIER_TRACES="bin") == ""
+    shell("touch bin/agent_trace.jsonl.gz")
+    assert run("test-shapes", KVTIER_TRACES="bin") == "test-shapes"
+
+
+def test_rehearsal_runs_when_its_own_files_change_or_on_request(repository: None) -> None:
+    shell("echo >>examples/demo.py")
+    assert "rehearsal" in run()
+    shell("echo >>a/a.go")
+    assert run() == ALL
+    assert run("weekly") == "rehearsal"
+
+
+def test_only_whole_suites_of_ci_count_for_the_gate(repository: None) -> None:
+    assert run("ci") == "python unit"
+    assert run() == "python tagged"
+
+
+def test_cpu_time_includes_child_processes(repository: None, capfd: pytest.CaptureFixture[str]) -> None:
+    Path("bin/unit").write_text(f"'{sys.executable}' -c 'import time\nwhile time.process_time() < 0.6: pass'")
+    run("unit")
+    assert re.search(r"\| +[1-9]\d* \| passed", capfd.readouterr().out)
+
+
+def wait_for_start(suite: str) -> str:
+    return f"timeout 60 sh -c 'until grep -q {suite} bin/ran; do sleep 0.01; done'"
+
+
+def test_suites_share_one_installation_and_respect_locks(repository: None) -> None:
+    Path("bin/first").write_text(f"{wait_for_start('third')} && ! grep second bin/ran")
+    assert run("locked") == "first installed second third"
+
+
+def test_free_worker_takes_the_next_suite_of_one_build(repository: None) -> None:
+    Path("bin/unit").write_text(wait_for_start("python"))
     assert run() == ALL
     assert len(Path("bin/builds").read_text().splitlines()) == 1
 
@@ -140,7 +187,7 @@ def test_suites_build_for_themselves_if_the_shared_build_fails(repository: None)
     assert len(Path("bin/builds").read_text().splitlines()) == 4
 
 
-def test_interruption_stops_both_lanes_and_keeps_earlier_results(repository: None) -> None:
+def test_interruption_stops_both_workers_and_keeps_earlier_results(repository: None) -> None:
     for suite in ("tagged", "python"):
         Path("bin", suite).write_text(
             "trap 'touch $0.stopped; exit' INT; : >$0.began; i=0; while [ $((i+=1)) -lt 999 ]; do sleep 0.1; done"
@@ -155,15 +202,19 @@ def test_interruption_stops_both_lanes_and_keeps_earlier_results(repository: Non
     assert run() == "python tagged"
 
 
-def test_list_selects_by_set_and_lane(repository: None) -> None:
+def test_list_selects_by_set(repository: None) -> None:
     assert shell(".ci/list-suites ci") == "unit\npython\n"
-    assert shell(".ci/list-suites all engine") == "python SEEDS='1 2'\n"
+    assert shell(".ci/list-suites all") == "unit\ntagged\npython SEEDS='1 2'\nrehearsal\n"
 
 
 def test_no_suite_is_lost_from_the_real_list() -> None:
     rows = [line.split() for line in (CI / "suites").read_text().splitlines() if line and not line.startswith("#")]
-    assert {name for row in rows for name in row[0].split(",")} == {"ci", "github", "all", "engines", "bench"}
-    assert {row[1] for row in rows} == {"main", "engine"}
+    sets = {name for row in rows for name in row[0].split(",")}
+    assert sets == {"ci", "github", "all", "weekly", "engines", "bench"}
+
+    # A misspelled area would keep stale results.
+    areas = {name for row in rows for name in row[2].split(",") if name.isalpha()}
+    assert areas == runpy.run_path(str(CI / "test-all"))["AREAS"].keys()
 
     groups = re.findall(r"(?m)^tests-(\w+) +:=", (CI / "make/engines.mk").read_text())
     for name in ("all", "engines"):

@@ -66,13 +66,10 @@ def run_until_hit(script: str, node: Node, hit: int, **settings: str) -> list[tu
     return answers
 
 
+@pytest.mark.rehearsal
 def test_pretrained_model_output_is_unchanged_by_hits(node: Node) -> None:
     """On a miss and on a hit, the example prints the same answer as transformers without kvtier."""
-    try:
-        model_path = example.pretrained()
-    except ConnectionError as e:
-        pytest.skip(str(e))
-
+    model_path = example.pretrained()
     tokenizer = transformers.AutoTokenizer.from_pretrained(model_path)
     args = argparse.Namespace(text=EXAMPLES.parent / "LICENSE", question=QUESTION)
     ids = torch.tensor([example.prompt(tokenizer, args)])
@@ -99,6 +96,7 @@ class BlockedDownloads(http.server.BaseHTTPRequestHandler):
     do_HEAD = do_GET
 
 
+@pytest.mark.rehearsal
 def test_random_weights_are_used_without_hub(node: Node, tmp_path: Path) -> None:
     offline_env = {"HF_ENDPOINT": "http://127.0.0.1:9", "HF_HOME": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
     with http.server.HTTPServer(("127.0.0.1", 0), BlockedDownloads) as hub:
@@ -133,11 +131,7 @@ def shell_blocks(page: str) -> list[str]:
 
 def run_steps(steps: list[str], directory: Path, log: Path) -> str:
     """Run a page's commands, which download the example model, in one shell. Return their output."""
-    try:
-        example.pretrained()
-    except ConnectionError as e:
-        pytest.skip(str(e))
-
+    example.pretrained()  # fails if the hub cannot be reached, where the examples would use random weights
     path = f"{Path(BINARY).parent}:{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = {name: value for name, value in os.environ.items() if not name.startswith(("KVTIER_", "VLLM_"))}
     env |= {"PATH": path, "VLLM_NO_USAGE_STATS": "1"}
@@ -166,6 +160,7 @@ def test_quick_start(tmp_path: Path) -> None:
     assert restarted == cold
 
 
+@pytest.mark.rehearsal
 def test_measure_guide(tmp_path: Path) -> None:
     """Runs the page's commands as written. The audits are random, so the counts vary a little."""
     output = run_steps(shell_blocks((ROOT / "docs/guides/measure.md").read_text()), tmp_path, tmp_path / "log")
@@ -175,6 +170,7 @@ def test_measure_guide(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("script", ["transformers_demo.py", "vllm_demo.py"])
+@pytest.mark.rehearsal
 def test_demos_hit_every_prefix(script: str) -> None:
     """The demos exit with 1 on a wrong token or a missing prefix."""
     output = run_script([str(EXAMPLES / script), f"--kvtier={BINARY}", "--tokens=256", "--rounds=1"])
@@ -201,6 +197,7 @@ def rehearse(package: Path, *args: str, **settings: str) -> dict[str, Any]:
     return report
 
 
+@pytest.mark.rehearsal
 def test_gpu_check_finds_a_context_on_another_gpu(package: Path) -> None:
     """The quick check takes two GPUs, and starts an engine without kvtier to compare with."""
     with (package / "python/kvtier/vllm/worker.py").open("a") as worker:
@@ -209,6 +206,7 @@ def test_gpu_check_finds_a_context_on_another_gpu(package: Path) -> None:
     assert report["failures"] == ["kvtier: kvtier adds a CUDA context: worker 1 on GPU 0"]
 
 
+@pytest.mark.rehearsal
 def test_gpu_check_passes_for_a_model_without_audits(package: Path) -> None:
     """The model is a recurrent hybrid that needs a flag, and with which the CPU's offloading cannot start."""
     model = save_checkpoint(package.parent / "model", mamba_hybrid())
@@ -235,6 +233,7 @@ HostCopier.load = faulty_load
 """
 
 
+@pytest.mark.rehearsal
 def test_gpu_check_finds_a_stale_layer_and_a_failed_long_load(package: Path) -> None:
     with (package / "python/kvtier/_integration/blocks.py").open("a") as blocks:
         blocks.write(FAULTY_LOADS)

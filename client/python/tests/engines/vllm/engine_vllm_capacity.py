@@ -121,12 +121,7 @@ def check_prediction(run: Run, scenario: Scenario, max_error: float, directory: 
 
 def agent_requests(trace: str, scenario: Scenario) -> list[workload.Request]:
     """Return requests as the benchmark scales them, but only those that add a block."""
-    if trace == "public":
-        if "KVTIER_TRACES" not in os.environ:
-            pytest.skip("needs the public traces")
-        trace = str(Path(os.environ["KVTIER_TRACES"], "agent_trace.jsonl.gz"))
-    else:
-        trace = "agent"
+    trace = str(Path(os.environ["KVTIER_TRACES"], "agent_trace.jsonl.gz")) if trace == "public" else "agent"
 
     kept: list[workload.Request] = []
     indexes: dict[int | None, int | None] = {None: None}
@@ -142,6 +137,7 @@ _WINDOWED = replace(_DENSE, model="windowed", blocks=700, engine_blocks=400, cop
 _RECURRENT = replace(_DENSE, model="recurrent", blocks=600, engine_blocks=300)
 
 
+@pytest.mark.study
 @pytest.mark.parametrize(
     ("trace", "scenario", "is_warm"),
     [

@@ -27,8 +27,6 @@ from servers import metric_total
 from vllm.distributed.kv_transfer.kv_connector.v1 import simple_cpu_offload_connector
 from vllm.v1.simple_kv_offload.metadata import SimpleCPUOffloadWorkerMetadata
 
-pytestmark = pytest.mark.skipif("KVTIER_TRACES" not in os.environ, reason="needs the public traces")
-
 SCALE, TURNS, MAX_TOKENS = 64, 15, 3300
 BLOCK_TOKENS, LATENT_SIZE, PAGE_BYTES = 96, 682, 512 << 10  # the page of both ranks together
 
@@ -129,6 +127,7 @@ class Replay:
 
 @pytest.fixture
 def replay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Replay:
+    assert "KVTIER_TRACES" in os.environ, "needs the public traces; see docs/guides/traces.md"
     monkeypatch.setattr(simple_cpu_offload_connector, "SimpleCPUOffloadWorker", _InstantCopies)
     monkeypatch.setattr("kvtier._integration.saver._RESERVE_TIMEOUT", 60)  # a busy machine must not skip saves
     hf.LlamaConfig(architectures=["LlamaForCausalLM"], max_position_embeddings=MAX_TOKENS).save_pretrained(tmp_path)
@@ -165,7 +164,12 @@ def test_conversations_fit_with_one_set_of_states_each(replay: Replay, nodes: No
 
 
 @pytest.mark.parametrize(
-    ("mebibytes", "conversations"), [(64, 6), (1024, 64), (1024, 128)], ids=["64MiB", "1GiB", "1GiB-overloaded"]
+    ("mebibytes", "conversations"),
+    [
+        pytest.param(64, 6, id="64MiB"),
+        pytest.param(1024, 64, id="1GiB", marks=pytest.mark.study),
+        pytest.param(1024, 128, id="1GiB-overloaded", marks=pytest.mark.study),
+    ],
 )
 def test_prefill_with_little_space(replay: Replay, nodes: Nodes, mebibytes: int, conversations: int) -> None:
     ours, fallback = (replay.kvtier(nodes(ram=f"{mebibytes}MiB"), conversations, flag) for flag in (True, False))

@@ -120,7 +120,8 @@ def test_changed_code_is_noticed() -> None:
     assert definition((0, 34), CHANGED) != definition((0, 35), CHANGED)
 
 
-@pytest.mark.parametrize("minor", range(VLLM.oldest[1], VLLM.newest[1] + 1))
+# `make test-engine-traffic` runs the same tests on the newest release.
+@pytest.mark.parametrize("minor", range(VLLM.oldest[1], VLLM.newest[1]))
 def test_scheduler_ends_stalls_and_shares_loads(tmp_path: Path, minor: int) -> None:
     for path, text in sources((0, minor)).items():
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
