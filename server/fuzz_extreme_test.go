@@ -73,9 +73,9 @@ func extremeSeeds(m rpcMethod) (inputs []extremeInput) {
 	shapeOf := func(layout, pattern int) uint8 { return uint8(1 + layout + pattern*len(extremeLayouts)) }
 	var shapes []uint8
 	switch {
-	case testing.Short() && m.Name() == "Reserve":
+	case testutil.Short() && m.Name() == "Reserve":
 		shapes = []uint8{shapeOf(1, 1)}
-	case !testing.Short() && m.takesTenantHashes():
+	case !testutil.Short() && m.takesTenantHashes():
 		// Every layout and every pattern at least once.
 		shapes = []uint8{shapeOf(2, 0), shapeOf(4, 0), shapeOf(5, 0), shapeOf(0, 2), shapeOf(1, 1), shapeOf(3, 3)}
 	}
