@@ -3,6 +3,8 @@
 Without site packages, mypy gives every object of an engine the type Any. So each attribute of such an
 object must be in the adapter's tables, or be listed here as another library's. The engine tests, which
 run the startup checks, then show that each entry exists in the class under which it is listed.
+
+The same analysis compares docs/design/engine-interfaces.md with the code, in both directions.
 """
 
 from __future__ import annotations
@@ -13,10 +15,12 @@ import gc
 import os
 import re
 from collections.abc import Iterator
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
+from launcher import ROOT
 from mypy import build, nodes, types
 from mypy.modulefinder import BuildSource
 from mypy.options import Options
@@ -29,7 +33,10 @@ from kvtier.vllm import requirements
 ENGINES = ("vllm", "sglang", "lmcache")
 # The modules that each adapter starts from, and the tables that it checks.
 ADAPTERS = {
-    "connector": (["vllm.connector", "vllm.untested", "vllm.plugin", "vllm.inplace.plugin"], [requirements.CONNECTOR]),
+    "connector": (
+        ["vllm.connector", "vllm.untested", "vllm.plugin", "vllm.inplace.plugin"],
+        [requirements.CONNECTOR, requirements.SCHEDULER_HOOKS],
+    ),
     "middleware": (["vllm.middleware"], [requirements.MIDDLEWARE]),
     "tier": (["vllm_tier"], [requirements.TIER]),
     "LMCache connector": (["vllm_lmcache"], [compat.LMCACHE_CONNECTOR, compat.LMCACHE, requirements.IDENTITY]),
@@ -107,7 +114,7 @@ def reachable(module: str) -> set[str]:
     return {module}.union(*map(reachable, imported))
 
 
-def untyped_attributes(result: Any, module: str) -> Iterator[str]:
+def untyped_attributes(result: Any, module: str) -> Iterator[nodes.MemberExpr]:
     """Yield the attributes that a module uses of objects that mypy knows nothing about."""
     for node in get_subexpressions(result.files[module]):
         if not isinstance(node, nodes.MemberExpr) or root_name(node) in OTHER_LIBRARIES:
@@ -116,7 +123,7 @@ def untyped_attributes(result: Any, module: str) -> Iterator[str]:
         for option in map(types.get_proper_type, owner.items if isinstance(owner, types.UnionType) else [owner]):
             has_engine_base = isinstance(option, types.Instance) and option.type.fallback_to_any
             if isinstance(option, types.AnyType) or (has_engine_base and not option.type.get(node.name)):
-                yield node.name
+                yield node
 
 
 def root_name(node: Any) -> str:
@@ -160,7 +167,7 @@ def is_engine_class(tree: ast.Module, base: ast.expr) -> bool:
 
 @functools.cache
 def used_names(result: Any, module: str, source: str) -> set[str]:
-    return {*untyped_attributes(result, module), *named_in_other_ways(source)}
+    return {*(node.name for node in untyped_attributes(result, module)), *named_in_other_ways(source)}
 
 
 def unlisted(result: Any, adapter: str, changed: dict[str, str]) -> set[str]:
@@ -207,6 +214,144 @@ def test_tables_are_complete(result: Any, adapter: str) -> None:
     assert not differences, "add these to the tables:\n" + "\n".join(sorted(differences))
 
 
+# The page on private interfaces.
+
+PAGE = (ROOT / "docs/design/engine-interfaces.md").read_text()
+HOOKING_CALLS = {"observe": 0, "_wrapper_locals": 0, "_observe": 1, "_locals": 1, "setattr": 1}  # the target's position
+
+
+class Row(NamedTuple):
+    """A row of the page: the names in its first column, and the files that it cites."""
+
+    names: set[str]
+    files: list[Path]
+
+
+def rows_of(page: str) -> Iterator[Row]:
+    for line in page.splitlines():
+        if not line.startswith("| "):
+            continue
+        use, _, place, _ = line.strip("| ").split(" | ")
+        paths = re.findall("`(.*?)`", place)
+        if use == "Use":
+            folder = SRC.joinpath("kvtier", *paths)
+        else:
+            names = re.findall(r"\w+", " ".join(re.findall("`(.*?)`", use)))
+            yield Row(set(names), [Path(os.path.normpath(folder / path)) for path in paths])
+
+
+@functools.cache
+def syntax_of(path: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(path.read_text())))
+
+
+@functools.cache
+def words_in_code(path: Path) -> set[str]:
+    """Return a file's identifiers, and the parts of its strings that have no spaces. Prose does not count."""
+    texts = [value for node in syntax_of(path) for _, value in ast.iter_fields(node) if isinstance(value, str)]
+    return {word for text in texts if " " not in text for word in re.findall(r"\w+", text)}
+
+
+def stale_entries(page: str) -> set[str]:
+    """Return what the page claims, and the code that it cites does not have."""
+    stale = set()
+    for row in rows_of(page):
+        words = {path: words_in_code(path) for path in row.files}
+        stale |= row.names.difference(*words.values())
+        stale |= {f"{path.name} uses none of {sorted(row.names)}" for path in row.files if not row.names & words[path]}
+    return stale
+
+
+def is_private(name: str) -> bool:
+    return re.fullmatch(r"_[A-Za-z]\w*", name) is not None
+
+
+@functools.cache
+def own_names() -> set[str]:
+    """Return the functions, variables and attributes that kvtier defines."""
+    names = set()
+    for node in (node for path in MODULES.values() for node in syntax_of(path)):
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.Name(name, ast.Store()):
+                names.add(name)
+            case ast.Attribute(ast.Name("self"), name, ast.Store()):
+                names.add(name)
+    return names
+
+
+def hook_targets(node: ast.AST) -> list[str]:
+    """Return the functions that a call hooks or finds on the stack, or that a loop of such calls does."""
+    match node:
+        case ast.Call(ast.Name(function), arguments) if function in HOOKING_CALLS:
+            target = arguments[HOOKING_CALLS[function]]
+            return [] if isinstance(target, ast.Name) else re.findall(r"\w+", ast.unparse(target))[-1:]
+        case ast.For(iter=ast.Tuple(items)) if re.search(r"(observe|setattr)\(", ast.unparse(node)):
+            return [item.value for item in items if isinstance(item, ast.Constant)]
+    return []
+
+
+@functools.cache
+def intrusions(result: Any, module: str) -> set[str]:
+    """Return the private names of other packages that a module uses, and the engine's names that it hooks or writes."""
+    names, written = set(), set()
+    for node in syntax_of(MODULES[module]):
+        names.update(hook_targets(node))
+        match node:
+            case ast.Attribute(_, name, ast.Store()) | ast.Subscript(ast.Attribute(_, name), _, ast.Store()):
+                written.add((name, node.lineno, node.col_offset))
+            case ast.Attribute(_, name) | ast.alias(name) | ast.Call(ast.Name("getattr"), [_, ast.Constant(name), *_]):
+                if is_private(name) and name not in own_names():
+                    names.add(name)
+
+    if is_adapter(module):
+        names.update(filter(is_private, used_names(result, module, MODULES[module].read_text())))
+        of_engine = {(node.name, node.line, node.column) for node in untyped_attributes(result, module)}
+        names.update(name for name, _, _ in of_engine & written)
+    return names
+
+
+def missing_entries(result: Any, page: str) -> set[str]:
+    """Return what the code uses of an engine's internals, and the page does not list under that file."""
+    rows = list(rows_of(page))
+    missing = set()
+    for module, path in MODULES.items():
+        if is_adapter(module) or module.startswith(("kvtier._integration", "kvtier.transformers")):
+            listed = [row.names for row in rows if path in row.files]
+            missing |= {f"{module}: {name}" for name in intrusions(result, module).difference(*listed)}
+
+    # The tables also have the names that the analysis cannot see, such as overridden methods.
+    attributes = [names for _, tables in ADAPTERS.values() for table in tables for names in table.values()]
+    required = set(filter(is_private, re.findall(r"\w+", repr(attributes))))
+    required.update(re.findall(r"'(\w+)", repr(list(requirements.SCHEDULER_HOOKS.values()))))
+    return missing | required.difference(*(row.names for row in rows))
+
+
+def test_page_lists_only_what_the_code_uses() -> None:
+    stale = stale_entries(PAGE)
+    assert not stale, "correct these in engine-interfaces.md:\n" + "\n".join(sorted(stale))
+    assert "allocate_slots" in stale_entries(PAGE.replace("`engine_hooks.py`", "`shared_loads.py`"))
+
+
+def test_page_lists_every_intrusion(result: Any) -> None:
+    missing = missing_entries(result, PAGE)
+    assert not missing, "add these to engine-interfaces.md:\n" + "\n".join(sorted(missing))
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("vllm.engine_hooks", "allocate_slots"),  # replaced
+        ("vllm.engine_hooks", "_inflight_prefills"),  # private
+        ("vllm.weights", "wake_up"),  # wrapped in a loop
+        ("sglang.linker", "commit_completed_offloads"),  # hooked
+        ("sglang.tree", "next_offload_seq"),  # written
+        ("transformers.cache", "_attn_implementation"),  # private, outside the startup checks
+    ],
+)
+def test_omission_from_the_page_is_found(result: Any, module: str, name: str) -> None:
+    assert f"kvtier.{module}: {name}" in missing_entries(result, PAGE.replace(name, "other"))
+
+
 class Example:
     annotated: int
 
@@ -236,4 +381,4 @@ __version__ = "0.35.1+cpu"  # this module stands for an engine
     ],
 )
 def test_startup_check(entry: str, attribute: str, problem: str) -> None:
-    assert "".join(compat._find_missing({f"{__name__}:{entry}": (attribute,)})) == problem
+    assert "".join(compat.find_missing({f"{__name__}:{entry}": (attribute,)})) == problem

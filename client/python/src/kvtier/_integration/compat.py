@@ -236,7 +236,7 @@ def check_engine(adapter: type, required: Requirements, supported: str, other_pr
     `other_problems` lists incompatibilities that the caller has already found.
     """
     unimplemented = [f"{name} is not implemented" for name in sorted(getattr(adapter, "__abstractmethods__", ()))]
-    problems = [*unimplemented, *_find_missing(required), *other_problems]
+    problems = [*unimplemented, *find_missing(required), *other_problems]
     if problems:
         version = _engine_version(next(iter(required)))
         raise IncompatibleError(
@@ -264,7 +264,7 @@ def _engine_version(path: str) -> str:
     return str(importlib.import_module(re.split("[.:]", path)[0]).__version__)
 
 
-def _find_missing(required: Requirements) -> list[str]:
+def find_missing(required: Requirements) -> list[str]:
     """Describe each required class or attribute that the installed engine lacks."""
     missing = []
     for entry, attributes in required.items():

@@ -125,12 +125,12 @@ _CONNECTOR: Requirements = {
         "use_ubatching",
     ),
     "vllm.config:SpeculativeConfig": ("draft_tensor_parallel_size",),
-    "vllm.config:SchedulerConfig": ("max_num_seqs",),
+    "vllm.config:SchedulerConfig": ("max_num_seqs", "get_scheduler_cls"),
     "vllm.config:CompilationConfig": ("static_forward_context", "max_cudagraph_capture_size"),
     "vllm.config:KVEventsConfig": ("enable_kv_cache_events",),
     "vllm.config:KVTransferConfig": ("engine_id", "kv_load_failure_policy"),
     "vllm.envs:": ("VLLM_SSM_CONV_STATE_LAYOUT",),
-    "vllm.platforms:current_platform": ("is_cpu", "is_cuda", "fp8_dtype"),
+    "vllm.platforms:current_platform": ("is_cpu", "is_cuda", "is_rocm", "fp8_dtype"),
     "vllm.distributed.parallel_state:": ("get_pp_group", "get_tensor_model_parallel_rank"),
     "vllm.distributed.parallel_state:GroupCoordinator": ("rank_in_group",),
     # Scheduling.
@@ -145,18 +145,13 @@ _CONNECTOR: Requirements = {
         *("session_id", "kv_hints", "sampling_params", "prefill_stats"),
         *("shared_prefix_boundary", "status", "is_finished"),
     ),
-    "vllm.v1.request:RequestStatus": ("PREEMPTED", "WAITING_FOR_REMOTE_KVS", "WAITING_FOR_STREAMING_REQ"),
-    "vllm.v1.core.sched.scheduler:Scheduler": (
-        *("connector", "waiting", "kv_holding_waiting", "has_finished_requests", "_handle_blocked_waiting_request"),
-        *("_inflight_prefills", "_unreserve_parked>=0.34", "_set_kv_fetch_stage", "finished_recving_kv_req_ids"),
-    ),
-    "vllm.v1.core.sched.request_queue:RequestQueue": ("remove_requests", "prepend_request"),
+    "vllm.v1.request:RequestStatus": ("PREEMPTED", "WAITING_FOR_REMOTE_KVS"),
     "vllm.sampling_params:SamplingParams": ("extra_args",),
     "vllm.v1.metrics.stats:PrefillStats": ("set", "num_local_cached_tokens"),
     "vllm.lora.request:LoRARequest": ("adapter_id", "name"),
     "vllm.v1.core.kv_cache_manager:KVCacheManager": (
-        *("get_blocks", "block_pool", "allocate_slots", "reset_prefix_cache", "mamba_shared_prefix_checkpoint"),
-        *("free", "enable_caching", "create_kv_cache_blocks"),
+        *("get_blocks", "block_pool", "mamba_shared_prefix_checkpoint"),
+        *("enable_caching", "create_kv_cache_blocks"),
     ),
     "vllm.v1.core.kv_cache_coordinator:HybridKVCacheCoordinator": ("find_longest_cache_hit_per_group",),
     "vllm.v1.core.kv_cache_coordinator:KVCacheCoordinator": ("enable_partial_hash_hits",),
@@ -195,6 +190,17 @@ _CONNECTOR: Requirements = {
     "vllm.v1.attention.backends.registry:": ("register_backend",),
     "vllm.v1.attention.backends.registry:AttentionBackendEnum": ("is_overridden",),
     "vllm.utils.import_utils:": ("resolve_obj_by_qualname",),
+}
+
+# What `engine_hooks` uses. Without one of these, the connector runs without the cache instead of refusing to start.
+SCHEDULER_HOOKS: Requirements = {
+    "vllm.v1.core.kv_cache_manager:KVCacheManager": ("allocate_slots", "reset_prefix_cache", "free"),
+    "vllm.v1.core.sched.scheduler:Scheduler": (
+        *("connector", "waiting", "kv_holding_waiting", "has_finished_requests", "_handle_blocked_waiting_request"),
+        *("_inflight_prefills", "_unreserve_parked>=0.34", "_set_kv_fetch_stage", "finished_recving_kv_req_ids"),
+    ),
+    "vllm.v1.core.sched.request_queue:RequestQueue": ("remove_requests", "prepend_request"),
+    "vllm.v1.request:RequestStatus": ("WAITING_FOR_STREAMING_REQ",),
 }
 
 _TIER: Requirements = {

@@ -17,10 +17,11 @@ from __future__ import annotations
 import bisect
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from vllm.v1.request import RequestStatus
 
+from kvtier.vllm.engine_hooks import Allocation
 from kvtier.vllm.layout import Group, alignment, is_hybrid
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.prefill import PrefillRate
@@ -157,7 +158,7 @@ def _is_loading(request: Request) -> bool:
 
 
 def reuse_cached_pages(
-    manager: KVCacheManager, groups: Sequence[Group], block_tokens: int, request: Request, allocation: dict[str, Any]
+    manager: KVCacheManager, groups: Sequence[Group], block_tokens: int, request: Request, allocation: Allocation
 ) -> int:
     """Turn the start of a load into a hit in vLLM's own cache, as far as that has the attention pages.
 
@@ -165,7 +166,7 @@ def reuse_cached_pages(
     has all of its attention pages. If that load fails, vLLM starts over, as for any model with several groups.
 
     Args:
-        allocation: The keyword arguments with which vLLM calls `allocate_slots` for the load. They are changed.
+        allocation: The arguments with which vLLM calls `allocate_slots` for the load. They are changed.
 
     Returns:
         The number of blocks by which the load is shorter.
@@ -175,8 +176,8 @@ def reuse_cached_pages(
     full_groups = [group.index for group in groups if not group.last_blocks]
 
     # Stop before the first window or state, both as the node serves it and as vLLM allocates blocks for it.
-    own_tokens = allocation["num_new_computed_tokens"]
-    hit_tokens = own_tokens + allocation["num_external_computed_tokens"]
+    own_tokens = allocation.num_new_computed_tokens
+    hit_tokens = own_tokens + allocation.num_external_computed_tokens
     limit = hit_tokens
     for group in groups:
         if group.last_blocks:
@@ -192,11 +193,11 @@ def reuse_cached_pages(
     if reused <= 0:
         return 0
 
-    tables = list(allocation["new_computed_blocks"].blocks)
+    tables = list(allocation.new_computed_blocks.blocks)
     for group in groups:
         if not group.last_blocks:
             tables[group.index] = cached[group.index][: end // group.span]
-    allocation["new_computed_blocks"] = manager.create_kv_cache_blocks(tuple(tables))
-    allocation["num_new_computed_tokens"] += reused * block_tokens
-    allocation["num_external_computed_tokens"] -= reused * block_tokens
+    allocation.new_computed_blocks = manager.create_kv_cache_blocks(tuple(tables))
+    allocation.num_new_computed_tokens += reused * block_tokens
+    allocation.num_external_computed_tokens -= reused * block_tokens
     return reused

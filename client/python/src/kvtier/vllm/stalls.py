@@ -17,15 +17,13 @@ import weakref
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from vllm.v1.request import RequestStatus
-
 from kvtier._integration.logs import log_failure
+from kvtier.vllm import engine_hooks
 from kvtier.vllm.metrics import Metrics
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.core.kv_cache_utils import KVCacheBlock
-    from vllm.v1.core.sched.scheduler import Scheduler as EngineScheduler
     from vllm.v1.engine.core import EngineCore
     from vllm.v1.request import Request
 
@@ -83,7 +81,7 @@ class StallBreaker:
 
         # vLLM does not try to allocate during a pause, or for a request that waits for a lookup, a grammar or an
         # encoder. Such waits therefore cause no refusal.
-        if refused is None or is_busy or (self._core and _awaits_others(self._core.scheduler, refused)):
+        if refused is None or is_busy or (self._core and engine_hooks.awaits_others(self._core.scheduler, refused)):
             self._stalled_steps = 0
             return
 
@@ -116,12 +114,7 @@ class StallBreaker:
     def _undo(self, request: Request) -> None:
         """Make a loaded request an ordinary queued one. vLLM then asks for its hit again, and it may load again."""
         del self._loaded[request.request_id]
-
-        # This comes first, because vLLM adds a request's computed blocks to its prefix cache in the calls below.
-        request.num_computed_tokens = 0
-        self._manager.free(request)
-        if self._core:
-            _requeue(self._core.scheduler, request)
+        engine_hooks.undo_load(self._manager, self._core and self._core.scheduler, request)
         self._report(f"the load of request {request.request_id} is undone")
 
     def _report(self, action: str) -> None:
@@ -131,44 +124,3 @@ class StallBreaker:
             f"the queued requests do not fit in vLLM's KV cache together, so {action}; if that is frequent, "
             "give vLLM a larger KV cache",
         )
-
-
-def _requeue(scheduler: EngineScheduler, request: Request) -> None:
-    """Move a request whose load has finished, and whose blocks have been freed, to the ordinary waiting queue.
-
-    vLLM has no call for that, because it preempts only running requests.
-    """
-    scheduler._handle_blocked_waiting_request(request)  # takes note of the load's end, unless vLLM has done so
-
-    # Release the blocks that vLLM has reserved for the rest of the prompt. Since 0.34, it keeps them in two places.
-    scheduler._inflight_prefills.discard(request)
-    if hasattr(scheduler, "_unreserve_parked"):
-        scheduler._unreserve_parked(request)
-    scheduler._set_kv_fetch_stage(request, None)  # it no longer counts towards --max-num-inflight-kv-loads
-
-    if request in scheduler.kv_holding_waiting:
-        scheduler.kv_holding_waiting.remove_requests([request])
-        scheduler.waiting.prepend_request(request)
-
-
-def _awaits_others(scheduler: EngineScheduler, refused: Request) -> bool:
-    """Return whether something outside this connector holds blocks, and will release them by itself."""
-    # Another connector is saving blocks, or sending those of a finished request.
-    connectors = scheduler.connector
-    if connectors.has_pending_push_work() or connectors.has_pending_block_frees() or scheduler.has_finished_requests():
-        return True
-
-    # Another connector is loading. Only when that has ended does it show whether its request can run.
-    for request in scheduler.kv_holding_waiting:
-        has_arrived = request.request_id in scheduler.finished_recving_kv_req_ids
-        if request.status == RequestStatus.WAITING_FOR_REMOTE_KVS and not has_arrived:
-            return True
-
-    # vLLM tries the queued requests that hold blocks first, and in order. So it has skipped each one that precedes
-    # the refused request, because that waits for something else, such as an encoder. It will run afterwards.
-    for request in scheduler.kv_holding_waiting:
-        if request is refused:
-            break
-        if request.status != RequestStatus.WAITING_FOR_STREAMING_REQ:  # its client may never continue
-            return True
-    return False

@@ -1,7 +1,8 @@
 """Checks each supported vLLM release, from its source on PyPI.
 
 The releases in SHARED_FORMATS must have the same code for hashing and for writing KV. And each release's scheduler must
-behave as the rules for stalls and shared loads expect. It is pure Python, so it runs in the pinned environment.
+pass the startup check, and behave as the rules for stalls and shared loads expect. It is pure Python, so it runs
+in the pinned environment.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ EVIDENCE = {
     "MiniMaxM2ForCausalLM": ["vllm/model_executor/models/minimax_m2.py:MiniMaxM2Attention.forward"],
 }
 CHANGED = "vllm/model_executor/models/qwen3.py:Qwen3Attention.forward"  # in 0.35
+SCHEDULER_TESTS = ("engine_vllm_hooks.py", "engine_vllm_stalls.py", "engine_vllm_shared_loads.py")
 
 
 @functools.cache
@@ -129,5 +131,5 @@ def test_scheduler_ends_stalls_and_shares_loads(tmp_path: Path, minor: int) -> N
 
     # The working directory comes first on the path, so this release hides the installed one.
     program = f"import sys, pytest, vllm; assert vllm.__version__ == '0.{minor}.0'; sys.exit(pytest.main())"
-    tests = [Path(__file__).with_name(name) for name in ("engine_vllm_stalls.py", "engine_vllm_shared_loads.py")]
+    tests = [Path(__file__).with_name(name) for name in SCHEDULER_TESTS]
     subprocess.run([sys.executable, "-c", program, "--tb=short", *tests], cwd=tmp_path, check=True, timeout=1800)

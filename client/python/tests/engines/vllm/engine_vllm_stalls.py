@@ -16,7 +16,7 @@ from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output.request import StructuredOutputRequest
 
-from kvtier.vllm import compat, plugin, stalls
+from kvtier.vllm import compat, engine_hooks, plugin, stalls
 
 __all__ = ["node", "rig", "vllm_log"]
 
@@ -208,7 +208,7 @@ def test_undo_releases_pages_that_are_read_in_place(rig: Rig, node: Node) -> Non
 
 def test_second_connectors_blocks_are_never_freed(rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """After kvtier's load has failed, the request loads from the other connector, behind a request that is stalled."""
-    monkeypatch.setattr(stalls, "_awaits_others", lambda *_: False)  # safety must not depend on seeing that load
+    monkeypatch.setattr(engine_hooks, "awaits_others", lambda *_: False)  # safety must not depend on seeing that load
     engine = rig.start(node, "window", second_connector=True, scheduling_policy="priority")
     other = engine.second_connector
     other.is_due = lambda: False
