@@ -9,7 +9,6 @@ import (
 	"sync"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
@@ -166,12 +165,6 @@ func (m *membership) newClusterNode(
 		gossip.RPCAddress = cluster.Advertised(j.addresses.RPC, rpcAddr)
 	}
 
-	// An earlier release would give pages and sessions to a directory-only node.
-	var minVersion release.Version
-	if j.cfg.DirectoryOnly {
-		minVersion = release.DirectoryOnlyNodes
-	}
-
 	// Only the node that created the cluster has no recorded peers. Once it has seen a peer, it
 	// must not bootstrap again, because that would fork the cluster's Raft history.
 	bootstrap := len(j.record.Peers) == 0
@@ -185,7 +178,6 @@ func (m *membership) newClusterNode(
 		Bootstrap:          bootstrap,
 		NeverVotes:         gossip.NeverVotes,
 		Gate:               j.gate,
-		MinVersion:         minVersion,
 		Mux:                port,
 		Network:            j.network,
 		PeerListen:         j.cfg.PeerListen,

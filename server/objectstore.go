@@ -65,7 +65,6 @@ func (s *Server) startObjectStore() {
 	s.tiers.store.Connect(objectstore.Node{
 		ID:          s.identity.Node,
 		Hierarchy:   s.tiers.hier,
-		Gate:        s.tiers.gate,
 		Cluster:     s.member.ref,
 		StableName:  stableName,
 		Purges:      s.purges.List,

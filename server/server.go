@@ -523,7 +523,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 
 		ClusterVersion: s.tiers.gate,
 		SocketProblem:  s.listeners.socketProblem,
-		RemovalProblem: s.removalProblem,
+		RemovalProblem: s.member.fence.check,
 	}
 
 	adminService := &admin.Service{

@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/node/datadir"
@@ -113,39 +112,9 @@ func (s *Server) scheduleRemoval(ctx context.Context, node *cluster.Node) error 
 		return nil
 	}
 
-	// The node may have joined, or the cluster been finalized, only a moment ago.
-	if err := node.FollowVersion(); err != nil {
-		return err
-	}
-	if err := s.checkRemovalVersion(); err != nil {
-		return err
-	}
-
 	// The fence stays even if the request fails, because the leader may have committed it all the same.
 	if err := s.member.fence.raise(); err != nil {
 		return err
 	}
 	return node.Directory().ScheduleRemoval(ctx, ids.Incarnation(s.identity.Incarnation), s.cfg.RemoveAfterStop)
-}
-
-// checkRemovalVersion returns an error while the node could be rolled back to a release that knows no fence.
-func (s *Server) checkRemovalVersion() error {
-	if s.tiers.gate.Active() < release.BindingStops {
-		return fmt.Errorf("remove-after-stop has no effect before cluster version %v; run kvtier cluster finalize: %w",
-			release.BindingStops, paging.ErrIncompatible)
-	}
-	return nil
-}
-
-// removalProblem returns what the status must say about remove-after-stop, or nil.
-func (s *Server) removalProblem() error {
-	if err := s.member.fence.check(); err != nil {
-		return err
-	}
-
-	knowsClusterVersion := s.member.ref != nil && s.tiers.gate.Saved() != 0
-	if s.cfg.RemoveAfterStop > 0 && knowsClusterVersion {
-		return s.checkRemovalVersion()
-	}
-	return nil
 }

@@ -14,7 +14,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
@@ -35,11 +34,6 @@ func startEphemeralNode(t *testing.T, join string) testNode {
 func (n testNode) hasStopMarker() bool {
 	_, err := os.Stat(filepath.Join(n.Config.Dir, datadir.StopMarker))
 	return err == nil
-}
-
-func (n testNode) reportsProblem(text string) bool {
-	_, problems := n.Monitor().Health()
-	return strings.Contains(fmt.Sprint(problems), text)
 }
 
 // expectFenced checks that the node refuses engines and routers, and tells its operator why.
@@ -140,29 +134,5 @@ func TestFencedNodeServesNoPeer(t *testing.T) {
 	}
 	if got := fetchPrefix(t, reader.Client, reader.kept, hashes, onePart); got != 0 {
 		t.Errorf("the peer has read %d blocks", got)
-	}
-}
-
-func TestRemoveAfterStopWaitsForFinalization(t *testing.T) {
-	t.Parallel()
-	cfg := clusterConfig(t, "")
-	dir := must(datadir.Open(cfg.Dir))
-	must(dir.BumpIncarnation())
-	if err := dir.Gate().Raise(release.BindingStops - 1); err != nil {
-		t.Fatal(err)
-	}
-	dir.Close()
-	voter := startNode(t, cfg)
-	voter.awaitReady(t)
-
-	node := startEphemeralNode(t, voter.PeerAddr())
-	if !node.reportsProblem("remove-after-stop has no effect") {
-		t.Error("the node does not report that its setting has no effect")
-	}
-	mustDrain(t, voter.adminClient(t), "b")
-	mustDrain(t, voter.adminClient(t), "b") // a repeated drain needs no finalization
-	node.mustStop(t)
-	if node.hasStopMarker() {
-		t.Error("the data directory has a file that the previous release refuses")
 	}
 }

@@ -4,7 +4,6 @@ package e2e
 
 import (
 	"os/exec"
-	"path/filepath"
 	"testing"
 	"time"
 
@@ -23,11 +22,6 @@ func TestUpgradeWithDrainsInAMixedCluster(t *testing.T) {
 	older, newer := nextNode(leader, 1), nextNode(leader, 2)
 
 	b.restartWith(newer, currentBuild)
-	if released.version.String() == "0.3" {
-		// That release cannot take part in a recording, which must say so and still record the other node.
-		b.expectCLIOn(newer, cliSucceeds, "it runs kvtier 0.3",
-			"trace", "record", filepath.Join(t.TempDir(), "trace.jsonl"), "--max-requests", "5", "--duration", "2m")
-	}
 	b.drainUnder(released, older)
 	b.drainUnder(released, newer)
 

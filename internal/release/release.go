@@ -20,12 +20,9 @@ type Version uint16
 // The versions. Raise Previous and Current with the first change after a release, and in the Python client too.
 const (
 	First    Version = 0x0001
-	Previous Version = 0x0003 // the oldest at which this build can run
-	Current  Version = 0x0004
+	Previous Version = 0x0004 // the oldest at which this build can run
+	Current  Version = 0x0005
 )
-
-// SharedPathLabels is the version from which a pack's name shows that its model is at KServe's shared path.
-const SharedPathLabels Version = 0x0004
 
 // DrainByOffers is the version from which the record of a drain lists the blocks that it has left behind.
 const DrainByOffers Version = 0x0003

@@ -5,7 +5,6 @@ import (
 	"math"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
@@ -30,9 +29,6 @@ import (
 // otherRankIdle encodes tier.Offer.IsOtherRank. Release 0.3 takes it for a real idle time, which is
 // too long to count as a recent use.
 const otherRankIdle = 30 * 24 * time.Hour
-
-// passVersion is the cluster version from which nodes send passes. Release 0.3 would take one for a save.
-const passVersion release.Version = 0x0004
 
 // encodeOffer returns the request that makes an offer.
 func encodeOffer(o *tier.Offer) *kvtierv1.OfferBlocksRequest {

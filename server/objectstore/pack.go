@@ -57,9 +57,9 @@ type scope struct {
 	generation    uint64
 }
 
-func scopeOf(id paging.NamespaceID, ns *paging.Namespace, generation uint64, gate *release.Gate) scope {
+func scopeOf(id paging.NamespaceID, ns *paging.Namespace, generation uint64) scope {
 	model := labelOf(ns.Layout.Model)
-	if aliases.IsAtSharedPath(ns.Layout.Model) && gate.Active() >= release.SharedPathLabels {
+	if aliases.IsAtSharedPath(ns.Layout.Model) {
 		model = model.marked()
 	}
 	return scope{labelOf(ns.Tenant), model, id, generation}

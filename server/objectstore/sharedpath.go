@@ -25,7 +25,7 @@ func (l label) marked() label {
 	return l
 }
 
-// standsFor reports whether l is a label of the model. Packs from before release.SharedPathLabels have no mark.
+// standsFor reports whether l is a label of the model. Packs from before version 0.4 have no mark.
 func (l label) standsFor(model string) bool {
 	plain := labelOf(model)
 	return l == plain || (aliases.IsAtSharedPath(model) && l == plain.marked())

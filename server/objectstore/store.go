@@ -15,7 +15,6 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -75,7 +74,6 @@ func (c *Config) inFlightBytes() int64 { return min(c.BudgetBytes/headroomDiviso
 type Node struct {
 	ID        ids.NodeID
 	Hierarchy *tier.Hierarchy
-	Gate      *release.Gate
 	Cluster   *cluster.Ref // nil on a standalone node, which is its own leader
 
 	// StableName is set if the node has no data directory. Unlike ID, it is the same after a restart.

@@ -451,7 +451,7 @@ func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft
 			if ns, _ = s.node.Hierarchy.Namespace(id); ns == nil {
 				continue
 			}
-			current = scopeOf(id, ns, s.node.Hierarchy.Generation(id), s.node.Gate)
+			current = scopeOf(id, ns, s.node.Hierarchy.Generation(id))
 		}
 
 		key, parent := ids.KeyOfBlock(b.ID), ends[paging.BlockID{Namespace: b.ID.Namespace, Hash: b.Parent}]

@@ -70,7 +70,7 @@ from kvtier.types import (
 
 logging.getLogger("kvtier").addHandler(logging.NullHandler())
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "BadLayoutError",

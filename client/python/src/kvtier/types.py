@@ -15,8 +15,8 @@ from kvtier.errors import InvalidError
 from kvtier.v1 import pages_pb2, types_pb2
 
 # This release and the one before it, as 256 times the major number plus the minor number.
-PROTOCOL_VERSION = 4
-PREVIOUS_PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 5
+PREVIOUS_PROTOCOL_VERSION = 4
 BLOCK_HASH_BYTES = 32
 MAX_LIFETIME = 72 * 3600  # seconds, of a grant
 MAX_CALL_BLOCKS = 1 << 20
