@@ -27,7 +27,7 @@ tests-transformers := engine_transformers.py engine_transformers_kinds.py engine
 tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py engine_vllm_tier_serve.py
 tests-lmcache      := engine_lmcache.py engine_lmcache_serve.py
 tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_linker.py engine_sglang_serve.py \
-	engine_sglang_check.py
+	engine_sglang_check.py engine_sglang_hicache_checks.py
 tests-check        := engine_vllm_check.py
 tests-run          := engine_run.py
 tests-stock        := engine_stock.py
@@ -46,10 +46,14 @@ test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, suc
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
 		$(PYTESTFLAGS) $(call engine-tests,$(tests-$*))
 
-# This runs SGLang's CUDA platform, which cannot share a process with the CPU platform of test-engine-sglang.
+# These run SGLang's CUDA platform, which cannot share a process with the CPU platform of test-engine-sglang.
 test-engine-sglang-saves: build $(ENGINES)/ready ## Test the linker's repeated saves and its setting exclusive, with real ranks
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 $(PYTESTFLAGS) \
 		client/python/tests/engines/sglang/engine_sglang_saves.py
+
+test-engine-sglang-identity: build $(ENGINES)/ready ## Test which SGLang engines share pages, and which get no cache
+	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 $(PYTESTFLAGS) \
+		client/python/tests/engines/sglang/engine_sglang_identity.py
 
 .PHONY: test-rehearsals
 test-rehearsals: build $(ENGINES)/ready ## Run the examples, guides and GPU checks that test-engine-examples leaves out

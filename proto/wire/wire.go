@@ -19,6 +19,8 @@ const (
 	MaxChunkBytes = 1 << 20
 	// MaxNameBytes bounds engine names, versions and group ids.
 	MaxNameBytes = 64
+	// MaxSettings and MaxSettingNameBytes bound the settings that an engine reports.
+	MaxSettings, MaxSettingNameBytes = 128, 96
 	// MaxRanks limits the ranks of an attachment and of a group.
 	MaxRanks = 1024
 	// MinSecretBytes and MaxSecretBytes bound a group's secret.

@@ -66,6 +66,7 @@ type Attachment struct {
 	attachedAt time.Time
 
 	instance      *kvtierv1.EngineInstance // how request routers find the engine, or nil
+	settings      map[string]uint32        // see Hello.setting_digests; never modified
 	wantsPresence bool                     // the engine maps its tenant's presence table
 	privateReason atomic.Pointer[string]   // nil until SetPrivateHashes is called
 

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -143,6 +144,7 @@ func (m *Manager) Attach(
 		caller:        caller,
 		engine:        hello.GetEngine(),
 		version:       hello.GetEngineVersion(),
+		settings:      maps.Clone(hello.GetSettingDigests()),
 		protocol:      min(hello.GetProtocolVersion(), wire.ProtocolVersion),
 		ranks:         ranks,
 		wantsPresence: hello.GetPresence(),
@@ -283,7 +285,7 @@ func (m *Manager) Namespaces(tenant string, privateOnly bool) (ids [][]byte) {
 func (m *Manager) EngineNamespaces() (engines []*kvtierv1.EngineNamespaces) {
 	for _, a := range m.attachments.all() {
 		if ids := a.recentNamespaces(); a.Err() == nil && len(ids) > 0 {
-			engines = append(engines, &kvtierv1.EngineNamespaces{NamespaceIds: ids})
+			engines = append(engines, &kvtierv1.EngineNamespaces{NamespaceIds: ids, SettingDigests: a.settings})
 		}
 	}
 	return engines

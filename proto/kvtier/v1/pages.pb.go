@@ -842,9 +842,13 @@ type Hello struct {
 	Device string `protobuf:"bytes,12,opt,name=device,proto3" json:"device,omitempty"`
 	// Registers the engine with the router API until this stream ends. It needs an id, a model and a
 	// URL. The node sets the tenant to the caller's. Absent: no registration.
-	Instance      *EngineInstance `protobuf:"bytes,13,opt,name=instance,proto3" json:"instance,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Instance *EngineInstance `protobuf:"bytes,13,opt,name=instance,proto3" json:"instance,omitempty"`
+	// A digest of each setting that counts towards the engine's layouts, so that the status can name
+	// those that separate two engines. At most 128 names, of 1 to 96 letters, digits and underscores.
+	// They are not part of a namespace. Release 0.4 ignores this field.
+	SettingDigests map[string]uint32 `protobuf:"bytes,14,rep,name=setting_digests,json=settingDigests,proto3" json:"setting_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed32,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Hello) Reset() {
@@ -964,6 +968,13 @@ func (x *Hello) GetDevice() string {
 func (x *Hello) GetInstance() *EngineInstance {
 	if x != nil {
 		return x.Instance
+	}
+	return nil
+}
+
+func (x *Hello) GetSettingDigests() map[string]uint32 {
+	if x != nil {
+		return x.SettingDigests
 	}
 	return nil
 }
@@ -5190,7 +5201,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\n" +
 	"stored_nan\x18\x02 \x01(\bR\tstoredNan\":\n" +
 	"\tCpuCopies\x12-\n" +
-	"\x05cause\x18\x01 \x01(\x0e2\x17.kvtier.v1.CpuCopyCauseR\x05cause\"\xbf\x03\n" +
+	"\x05cause\x18\x01 \x01(\x0e2\x17.kvtier.v1.CpuCopyCauseR\x05cause\"\xd1\x04\n" +
 	"\x05Hello\x12)\n" +
 	"\x10protocol_version\x18\x01 \x01(\rR\x0fprotocolVersion\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12%\n" +
@@ -5206,7 +5217,11 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	" \x01(\bR\bpresence\x12\x16\n" +
 	"\x06fences\x18\v \x01(\bR\x06fences\x12\x16\n" +
 	"\x06device\x18\f \x01(\tR\x06device\x125\n" +
-	"\binstance\x18\r \x01(\v2\x19.kvtier.v1.EngineInstanceR\binstance\"1\n" +
+	"\binstance\x18\r \x01(\v2\x19.kvtier.v1.EngineInstanceR\binstance\x12M\n" +
+	"\x0fsetting_digests\x18\x0e \x03(\v2$.kvtier.v1.Hello.SettingDigestsEntryR\x0esettingDigests\x1aA\n" +
+	"\x13SettingDigestsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\aR\x05value:\x028\x01\"1\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value\"\xbc\x04\n" +
@@ -5609,7 +5624,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(CpuCopyCause)(0),                 // 0: kvtier.v1.CpuCopyCause
 	(ResumeData)(0),                   // 1: kvtier.v1.ResumeData
@@ -5678,12 +5693,13 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*RegisterRegionRequest)(nil),     // 64: kvtier.v1.RegisterRegionRequest
 	(*RegionPart)(nil),                // 65: kvtier.v1.RegionPart
 	(*RegisterRegionResponse)(nil),    // 66: kvtier.v1.RegisterRegionResponse
-	(*EngineInstance)(nil),            // 67: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 68: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 69: google.protobuf.Duration
-	(Tier)(0),                         // 70: kvtier.v1.Tier
-	(*Layout)(nil),                    // 71: kvtier.v1.Layout
-	(Reason)(0),                       // 72: kvtier.v1.Reason
+	nil,                               // 67: kvtier.v1.Hello.SettingDigestsEntry
+	(*EngineInstance)(nil),            // 68: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 69: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 70: google.protobuf.Duration
+	(Tier)(0),                         // 71: kvtier.v1.Tier
+	(*Layout)(nil),                    // 72: kvtier.v1.Layout
+	(Reason)(0),                       // 73: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	10, // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
@@ -5697,99 +5713,100 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	8,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
 	9,  // 9: kvtier.v1.AttachRequest.cpu_copies:type_name -> kvtier.v1.CpuCopies
 	0,  // 10: kvtier.v1.CpuCopies.cause:type_name -> kvtier.v1.CpuCopyCause
-	67, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	13, // 12: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	29, // 13: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	34, // 14: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	36, // 15: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	68, // 16: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	16, // 17: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	45, // 18: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	18, // 19: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	42, // 20: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	14, // 21: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
-	15, // 22: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	69, // 23: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	70, // 24: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	69, // 25: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	71, // 26: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	2,  // 27: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	24, // 28: kvtier.v1.LookupRequest.prompt:type_name -> kvtier.v1.Prompt
-	1,  // 29: kvtier.v1.Prompt.resume_data:type_name -> kvtier.v1.ResumeData
-	27, // 30: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
-	23, // 31: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
-	2,  // 32: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	70, // 33: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	69, // 34: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	69, // 35: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	30, // 36: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	69, // 37: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	72, // 38: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	69, // 39: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	69, // 40: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	69, // 41: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	69, // 42: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	48, // 43: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	11, // 44: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	37, // 45: kvtier.v1.CommitRequest.next:type_name -> kvtier.v1.ReserveRequest
-	38, // 46: kvtier.v1.CommitResponse.next:type_name -> kvtier.v1.ReserveResponse
-	70, // 47: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	69, // 48: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	72, // 49: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	69, // 50: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	48, // 51: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	4,  // 52: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
-	70, // 53: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	69, // 54: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
-	69, // 55: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
-	2,  // 56: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	69, // 57: kvtier.v1.ReadPagesRequest.timeout:type_name -> google.protobuf.Duration
-	59, // 58: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	60, // 59: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	30, // 60: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	62, // 61: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	60, // 62: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	48, // 63: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	65, // 64: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	6,  // 65: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	19, // 66: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	21, // 67: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	23, // 68: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	31, // 69: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	37, // 70: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	39, // 71: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	41, // 72: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	43, // 73: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	46, // 74: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	49, // 75: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	51, // 76: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	53, // 77: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	55, // 78: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
-	57, // 79: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	61, // 80: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	64, // 81: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	12, // 82: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	20, // 83: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	22, // 84: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	25, // 85: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	32, // 86: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	38, // 87: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	40, // 88: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	42, // 89: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	44, // 90: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	47, // 91: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	50, // 92: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	52, // 93: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	54, // 94: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	56, // 95: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
-	58, // 96: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	63, // 97: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	66, // 98: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	82, // [82:99] is the sub-list for method output_type
-	65, // [65:82] is the sub-list for method input_type
-	65, // [65:65] is the sub-list for extension type_name
-	65, // [65:65] is the sub-list for extension extendee
-	0,  // [0:65] is the sub-list for field type_name
+	68, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	67, // 12: kvtier.v1.Hello.setting_digests:type_name -> kvtier.v1.Hello.SettingDigestsEntry
+	13, // 13: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	29, // 14: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	34, // 15: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	36, // 16: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	69, // 17: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	16, // 18: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	45, // 19: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	18, // 20: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	42, // 21: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	14, // 22: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
+	15, // 23: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	70, // 24: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	71, // 25: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	70, // 26: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	72, // 27: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	2,  // 28: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	24, // 29: kvtier.v1.LookupRequest.prompt:type_name -> kvtier.v1.Prompt
+	1,  // 30: kvtier.v1.Prompt.resume_data:type_name -> kvtier.v1.ResumeData
+	27, // 31: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
+	23, // 32: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
+	2,  // 33: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	71, // 34: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	70, // 35: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	70, // 36: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	30, // 37: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	70, // 38: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	73, // 39: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	70, // 40: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	70, // 41: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	70, // 42: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	70, // 43: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	48, // 44: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	11, // 45: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	37, // 46: kvtier.v1.CommitRequest.next:type_name -> kvtier.v1.ReserveRequest
+	38, // 47: kvtier.v1.CommitResponse.next:type_name -> kvtier.v1.ReserveResponse
+	71, // 48: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	70, // 49: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	73, // 50: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	70, // 51: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	48, // 52: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	4,  // 53: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
+	71, // 54: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	70, // 55: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
+	70, // 56: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
+	2,  // 57: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	70, // 58: kvtier.v1.ReadPagesRequest.timeout:type_name -> google.protobuf.Duration
+	59, // 59: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	60, // 60: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	30, // 61: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	62, // 62: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	60, // 63: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	48, // 64: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	65, // 65: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	6,  // 66: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	19, // 67: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	21, // 68: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	23, // 69: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	31, // 70: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	37, // 71: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	39, // 72: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	41, // 73: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	43, // 74: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	46, // 75: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	49, // 76: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	51, // 77: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	53, // 78: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	55, // 79: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
+	57, // 80: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	61, // 81: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	64, // 82: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	12, // 83: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	20, // 84: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	22, // 85: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	25, // 86: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	32, // 87: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	38, // 88: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	40, // 89: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	42, // 90: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	44, // 91: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	47, // 92: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	50, // 93: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	52, // 94: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	54, // 95: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	56, // 96: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
+	58, // 97: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	63, // 98: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	66, // 99: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	83, // [83:100] is the sub-list for method output_type
+	66, // [66:83] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5838,7 +5855,7 @@ func file_kvtier_v1_pages_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   61,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -2620,9 +2620,11 @@ func (x *ListLocalEnginesResponse) GetEngines() []*EngineNamespaces {
 type EngineNamespaces struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The last 16 namespaces that it has registered, 32 bytes each.
-	NamespaceIds  [][]byte `protobuf:"bytes,1,rep,name=namespace_ids,json=namespaceIds,proto3" json:"namespace_ids,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	NamespaceIds [][]byte `protobuf:"bytes,1,rep,name=namespace_ids,json=namespaceIds,proto3" json:"namespace_ids,omitempty"`
+	// See Hello.setting_digests. Release 0.4 does not send them.
+	SettingDigests map[string]uint32 `protobuf:"bytes,2,rep,name=setting_digests,json=settingDigests,proto3" json:"setting_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed32,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *EngineNamespaces) Reset() {
@@ -2658,6 +2660,13 @@ func (*EngineNamespaces) Descriptor() ([]byte, []int) {
 func (x *EngineNamespaces) GetNamespaceIds() [][]byte {
 	if x != nil {
 		return x.NamespaceIds
+	}
+	return nil
+}
+
+func (x *EngineNamespaces) GetSettingDigests() map[string]uint32 {
+	if x != nil {
+		return x.SettingDigests
 	}
 	return nil
 }
@@ -3989,9 +3998,13 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\rnamespace_ids\x18\x03 \x03(\fR\fnamespaceIds\"\x19\n" +
 	"\x17ListLocalEnginesRequest\"Q\n" +
 	"\x18ListLocalEnginesResponse\x125\n" +
-	"\aengines\x18\x01 \x03(\v2\x1b.kvtier.v1.EngineNamespacesR\aengines\"7\n" +
+	"\aengines\x18\x01 \x03(\v2\x1b.kvtier.v1.EngineNamespacesR\aengines\"\xd4\x01\n" +
 	"\x10EngineNamespaces\x12#\n" +
-	"\rnamespace_ids\x18\x01 \x03(\fR\fnamespaceIds\"a\n" +
+	"\rnamespace_ids\x18\x01 \x03(\fR\fnamespaceIds\x12X\n" +
+	"\x0fsetting_digests\x18\x02 \x03(\v2/.kvtier.v1.EngineNamespaces.SettingDigestsEntryR\x0esettingDigests\x1aA\n" +
+	"\x13SettingDigestsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\aR\x05value:\x028\x01\"a\n" +
 	"\x19ResolveEventHashesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fevent_hashes\x18\x02 \x03(\x06R\veventHashes\"?\n" +
@@ -4132,7 +4145,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(CopyPurpose)(0),                   // 0: kvtier.v1.CopyPurpose
 	(*ProposeRequest)(nil),             // 1: kvtier.v1.ProposeRequest
@@ -4192,148 +4205,150 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*PollTraceRequest)(nil),           // 55: kvtier.v1.PollTraceRequest
 	(*PollTraceResponse)(nil),          // 56: kvtier.v1.PollTraceResponse
 	(*TraceCall)(nil),                  // 57: kvtier.v1.TraceCall
-	nil,                                // 58: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	(Tier)(0),                          // 59: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 60: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 61: kvtier.v1.SessionRecord
-	(*LeftBlocks)(nil),                 // 62: kvtier.v1.LeftBlocks
-	(*EngineInstance)(nil),             // 63: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 64: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 65: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 66: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 67: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 68: google.protobuf.Duration
-	(*NamespaceSelector)(nil),          // 69: kvtier.v1.NamespaceSelector
-	(*TraceRequest)(nil),               // 70: kvtier.v1.TraceRequest
-	(*GetSessionRequest)(nil),          // 71: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 72: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 73: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 74: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 75: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 76: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 77: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 78: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 79: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 80: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 81: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 82: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 83: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 84: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 85: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 86: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 87: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 88: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 89: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 90: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 91: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 92: kvtier.v1.ScrubPagesResponse
+	nil,                                // 58: kvtier.v1.EngineNamespaces.SettingDigestsEntry
+	nil,                                // 59: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	(Tier)(0),                          // 60: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 61: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 62: kvtier.v1.SessionRecord
+	(*LeftBlocks)(nil),                 // 63: kvtier.v1.LeftBlocks
+	(*EngineInstance)(nil),             // 64: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 65: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 66: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 67: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 68: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 69: google.protobuf.Duration
+	(*NamespaceSelector)(nil),          // 70: kvtier.v1.NamespaceSelector
+	(*TraceRequest)(nil),               // 71: kvtier.v1.TraceRequest
+	(*GetSessionRequest)(nil),          // 72: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 73: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 74: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 75: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 76: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 77: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 78: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 79: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 80: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 81: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 82: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 83: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 84: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 85: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 86: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 87: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 88: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 89: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 90: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 91: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 92: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 93: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	6,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	59, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	59, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	59, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	60, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	60, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	60, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	0,  // 4: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
 	16, // 5: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
 	14, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
 	16, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
 	16, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	60, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	61, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	61, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	62, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
 	43, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
 	45, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
 	44, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
 	46, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
 	46, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	62, // 16: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
-	63, // 17: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	63, // 16: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
+	64, // 17: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
 	40, // 18: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
-	64, // 19: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	65, // 20: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	59, // 21: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	66, // 22: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	67, // 23: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	68, // 24: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	58, // 25: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	69, // 26: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	68, // 27: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
-	68, // 28: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
-	70, // 29: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
-	1,  // 30: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 31: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	7,  // 32: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	9,  // 33: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	11, // 34: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	13, // 35: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	17, // 36: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	53, // 37: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
-	19, // 38: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	21, // 39: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	23, // 40: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	25, // 41: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	27, // 42: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	71, // 43: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	72, // 44: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	49, // 45: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	73, // 46: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	74, // 47: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	29, // 48: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	30, // 49: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	32, // 50: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	34, // 51: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	75, // 52: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	35, // 53: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	76, // 54: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	77, // 55: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	38, // 56: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	78, // 57: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	55, // 58: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
-	47, // 59: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	51, // 60: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	79, // 61: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	80, // 62: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	36, // 63: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	41, // 64: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 65: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 66: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	8,  // 67: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	10, // 68: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	12, // 69: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	15, // 70: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	18, // 71: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	54, // 72: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
-	20, // 73: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	22, // 74: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	24, // 75: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	26, // 76: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	28, // 77: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	81, // 78: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	82, // 79: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	50, // 80: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	83, // 81: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	84, // 82: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	65, // 83: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	31, // 84: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	33, // 85: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	85, // 86: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	86, // 87: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	87, // 88: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	88, // 89: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	89, // 90: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	39, // 91: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	90, // 92: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	56, // 93: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
-	48, // 94: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	52, // 95: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	91, // 96: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	92, // 97: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	37, // 98: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	42, // 99: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	65, // [65:100] is the sub-list for method output_type
-	30, // [30:65] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	58, // 19: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
+	65, // 20: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	66, // 21: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	60, // 22: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	67, // 23: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	68, // 24: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	69, // 25: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	59, // 26: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	70, // 27: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	69, // 28: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
+	69, // 29: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
+	71, // 30: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
+	1,  // 31: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 32: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	7,  // 33: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	9,  // 34: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	11, // 35: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	13, // 36: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	17, // 37: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	53, // 38: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
+	19, // 39: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	21, // 40: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	23, // 41: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	25, // 42: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	27, // 43: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	72, // 44: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	73, // 45: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	49, // 46: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	74, // 47: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	75, // 48: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	29, // 49: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	30, // 50: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	32, // 51: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	34, // 52: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	76, // 53: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	35, // 54: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	77, // 55: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	78, // 56: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	38, // 57: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	79, // 58: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	55, // 59: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
+	47, // 60: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	51, // 61: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	80, // 62: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	81, // 63: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	36, // 64: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	41, // 65: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 66: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 67: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	8,  // 68: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	10, // 69: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	12, // 70: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	15, // 71: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	18, // 72: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	54, // 73: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
+	20, // 74: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	22, // 75: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	24, // 76: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	26, // 77: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	28, // 78: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	82, // 79: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	83, // 80: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	50, // 81: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	84, // 82: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	85, // 83: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	66, // 84: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	31, // 85: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	33, // 86: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	86, // 87: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	87, // 88: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	88, // 89: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	89, // 90: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	90, // 91: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	39, // 92: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	91, // 93: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	56, // 94: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
+	48, // 95: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	52, // 96: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	92, // 97: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	93, // 98: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	37, // 99: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	42, // 100: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	66, // [66:101] is the sub-list for method output_type
+	31, // [31:66] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -4352,7 +4367,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   58,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

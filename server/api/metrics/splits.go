@@ -22,6 +22,7 @@ const (
 	maxLayoutsPerName  = 256
 	maxSplitsPerTenant = 8
 	maxDifferences     = 4
+	maxNamedSettings   = 16
 )
 
 // rankPattern matches the words of an engine layout that name a rank. SGLang's storage backend and LMCache have
@@ -33,6 +34,9 @@ type usedLayout struct {
 	*paging.Layout
 	rank    string
 	engines map[int]bool
+
+	// settings has the digests that one of the engines has reported. In vLLM, only the scheduler reports them.
+	settings map[string]uint32
 }
 
 // namespacesInUse returns the layouts of the engines by each name of their model.
@@ -57,11 +61,14 @@ func (m *Monitor) namespacesInUse(engines []*kvtierv1.EngineNamespaces) map[mode
 		family := (&paging.Namespace{Tenant: ns.Tenant, Layout: ns.Layout}).Family()
 		if byFamily[family] == nil {
 			rank := strings.Join(rankPattern.FindAllString(ns.Layout.EngineLayout, -1), "/")
-			byFamily[family] = &usedLayout{&ns.Layout, rank, map[int]bool{}}
+			byFamily[family] = &usedLayout{Layout: &ns.Layout, rank: rank, engines: map[int]bool{}}
 		}
 		used := byFamily[family]
 		for _, engine := range users[id] {
 			used.engines[engine] = true
+			if len(used.settings) == 0 {
+				used.settings = engines[engine].GetSettingDigests()
+			}
 		}
 		for _, name := range append(m.Locator.AliasesOf(id, ns), ns.Layout.Model) {
 			if name == aliases.SharedPath && aliases.IsAtSharedPath(ns.Layout.Model) {
@@ -96,10 +103,39 @@ func splitFindings(byName map[modelKey][]*usedLayout) (findings []Finding) {
 			"serve %q with different layouts, which share no pages (%s); configure them alike, unless this is "+
 				"intended or an upgrade is in progress",
 			key.model, strings.Join(differences[:min(len(differences), maxDifferences)], "; "))
+		if names := differentSettings(pair[0], pair[1]); names != "" {
+			advice += fmt.Sprintf("; they differ in the settings %s; if one cannot change a page, list it in the "+
+				"engines' KVTIER_HARMLESS_SETTINGS", names)
+		}
 		findings = append(findings,
 			Finding{key.tenant, tier.ModelName(pair[0].Model), kvtierv1.Cause_CAUSE_LAYOUT_MISMATCH, advice})
 	}
 	return findings
+}
+
+// differentSettings names the settings that separate two layouts, or returns "".
+func differentSettings(a, b *usedLayout) string {
+	if a.Revision == b.Revision {
+		return "" // settings are part of the revision
+	}
+
+	var names []string
+	for name, digest := range a.settings {
+		if other, ok := b.settings[name]; !ok || other != digest {
+			names = append(names, name)
+		}
+	}
+	for name := range b.settings {
+		if _, ok := a.settings[name]; !ok {
+			names = append(names, name)
+		}
+	}
+
+	slices.Sort(names)
+	if omitted := len(names) - maxNamedSettings; omitted > 0 {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:maxNamedSettings], ", "), omitted)
+	}
+	return strings.Join(names, ", ")
 }
 
 // findSplit returns two layouts of different engines, or nils. It prefers two of the same rank and pool, all of

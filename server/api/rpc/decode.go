@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"hash/maphash"
 	"math"
+	"regexp"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -249,6 +250,9 @@ func validateHello(h *kvtierv1.Hello) error {
 		}
 	}
 
+	if err := validateSettingNames(h.GetSettingDigests()); err != nil {
+		return err
+	}
 	if h.GetInstance() != nil {
 		if err := routerapi.ValidateInstance(h.GetInstance()); err != nil {
 			return err
@@ -267,6 +271,22 @@ func validateHello(h *kvtierv1.Hello) error {
 	}
 	_, err := decodeOptionalID("hello.previous_attachment", h.GetPreviousAttachment())
 	return err
+}
+
+// settingName allows only characters that the status can print without quotes.
+var settingName = regexp.MustCompile(`^\w+$`)
+
+func validateSettingNames(digests map[string]uint32) error {
+	if len(digests) > wire.MaxSettings {
+		return invalid("hello.setting_digests has %d names, at most %d", len(digests), wire.MaxSettings)
+	}
+	for name := range digests {
+		if len(name) > wire.MaxSettingNameBytes || !settingName.MatchString(name) {
+			return invalid("hello.setting_digests has the name %.100q, want 1 to %d letters, digits and underscores",
+				name, wire.MaxSettingNameBytes)
+		}
+	}
+	return nil
 }
 
 // decoder decodes requests into reusable buffers. The slices it returns are valid until its next

@@ -153,6 +153,12 @@ func TestValidateHello(t *testing.T) {
 		{"nil hello", nil, paging.ErrInvalid},
 		{"no version", &kvtierv1.Hello{}, paging.ErrIncompatible},
 		{"long name", &kvtierv1.Hello{ProtocolVersion: oldest, Engine: long}, paging.ErrInvalid},
+		{"setting with a line break", &kvtierv1.Hello{
+			ProtocolVersion: oldest, SettingDigests: map[string]uint32{"a\n": 1},
+		}, paging.ErrInvalid},
+		{"long setting", &kvtierv1.Hello{
+			ProtocolVersion: oldest, SettingDigests: map[string]uint32{long + long: 1},
+		}, paging.ErrInvalid},
 		{"secret without group", &kvtierv1.Hello{ProtocolVersion: oldest, GroupSecret: secret}, paging.ErrInvalid},
 		{"group without secret", &kvtierv1.Hello{ProtocolVersion: oldest, GroupId: "g"}, paging.ErrInvalid},
 		{"short secret", &kvtierv1.Hello{

@@ -118,6 +118,7 @@ class Client:
         token: str = "",
         engine: str = "python",
         engine_version: str = "",
+        setting_digests: dict[str, int] | None = None,
         group: str = "",
         group_secret: bytes = b"",
         ranks: Sequence[int] = (),
@@ -146,6 +147,9 @@ class Client:
             token: Bearer token that selects the tenant. Defaults to $KVTIER_TOKEN.
             engine: Engine name shown in the node's status.
             engine_version: Engine version shown in the node's status.
+            setting_digests: A 32-bit digest of each setting that counts towards the engine's layouts, so that
+                the node's status can name those that separate two engines. At most 128 names, of up to 96
+                letters, digits and underscores. They do not change a namespace.
             group: Name shared by the processes of one engine. The node uses their ranks to tell when
                 a block is complete, and to prefetch parts to the right devices.
             group_secret: 16 to 64 bytes shared by the group.
@@ -206,6 +210,7 @@ class Client:
             protocol_version=PROTOCOL_VERSION,
             engine=engine,
             engine_version=engine_version,
+            setting_digests=setting_digests,
             group_id=group,
             group_secret=group_secret,
             staging_bytes=staging_bytes,

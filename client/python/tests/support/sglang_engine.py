@@ -57,6 +57,9 @@ from sglang.srt.speculative import eagle_worker_v2
 
 import kvtier._integration.saver
 import kvtier.sglang.keys
+import kvtier.sglang.unlisted
+
+assert kvtier.sglang.unlisted.SOURCE.variables  # searched once, instead of by every rank
 
 _HANG_SECONDS = 900  # only guards against hangs
 _PATIENCE = {"stall_timeout": 60, "fetch_timeout": 60}  # counts must not depend on the machine's load
@@ -387,7 +390,9 @@ class Engine:
     def settle(self) -> None:
         """Let the transfers end, as they would during a real forward pass."""
         if self.cache.linker is not None:
-            self.cache.linker.cache_linker._transfers.wait()
+            transfers = self.cache.linker.cache_linker._transfers
+            if transfers is not None:  # the engine may run without the cache
+                transfers.wait()
         elif self.cache.enable_storage:
             self.cache.check_hicache_events()
             while self.cache.ongoing_backup or self.cache.ongoing_write_through:

@@ -76,7 +76,8 @@ UNUSED = {
 OTHER_LIBRARIES = {"torch", "distributed", "np", "blake3", "psutil", "msgspec", "yaml", "prometheus_client"}
 NOT_CHECKED = {
     *(name for kind in (dict, list, set, str, bytes, np.ndarray) for name in dir(kind)),
-    *("__name__", "__version__", "name", "value"),  # of classes, packages and enums
+    *("__name__", "__version__", "__path__", "name", "value"),  # of classes, packages and enums
+    "default_factory",  # msgspec's
     # PyTorch's tensors, devices, process groups and stores.
     *("as_strided", "clone", "contiguous", "copy_", "data_ptr", "device", "element_size", "index_copy_", "int"),
     *("is_contiguous", "new_zeros", "numel", "numpy", "pin_memory", "stride", "to", "type", "unflatten", "zero_"),

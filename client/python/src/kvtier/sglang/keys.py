@@ -9,7 +9,7 @@ import logging
 import os
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -28,18 +28,20 @@ from kvtier._integration.checkpoint import (
     model_name,
     snapshot_commit,
 )
+from kvtier._integration.unlisted import announce, declared_harmless, revision_part, without_declared
 from kvtier.errors import InvalidError
 from kvtier.hashing import SGLANG
-from kvtier.sglang import callers, weights
+from kvtier.sglang import callers, side_state, unlisted, weights
 from kvtier.types import BLOCK_HASH_BYTES, EngineInstance
 
 log = logging.getLogger("kvtier")
 
-# Settings and environment variables that may affect the KV cache. Matching too many only costs
-# hits. quantization_param_path is excluded because the file's contents are hashed instead.
+# Settings that count with their resolved values, because a default such as "auto" depends on the GPU.
+# quantization_param_path is excluded because the file's contents are hashed instead.
 _SETTING_PATTERN = re.compile(
     "dtype|quant(?!ization_param_path)|layout|image|mm_process_config|override_args|interpolation"
 )
+# Variables that count even if SGLang's source does not name them, because its compiled kernels may read them.
 _ENV_PATTERN = re.compile("SGLANG_.*(DTYPE|QUANT|LAYOUT|LAYER|KVCACHE|FP|INT4|IMAGE|RESIZE)|VIDEO_MAX_PIXELS$")
 # Matches that SGLang never reads: the container image's own name, and the variables that Kubernetes
 # sets for each service, such as one named sglang-fp8.
@@ -78,6 +80,7 @@ class Engine:
     revision: str  # covers the weights and the settings that affect the KV cache
     hashes_bigrams: bool  # whether a key covers each token together with the next
     hash_algorithm: str = SGLANG
+    setting_digests: dict[str, int] = field(default_factory=dict)  # for the Client
 
     def instance(self, url: str, block_tokens: int = 0) -> EngineInstance:
         """Describe the engine to the node's router API."""
@@ -155,12 +158,17 @@ def identify(revision: str, storage_name: str = "", params: Any = None) -> Engin
         storage_name: The model name that SGLang gives to a storage backend: the served name, then
             the page format and the KV cache's data type.
         params: The CacheInitParams that SGLang gives to a linker.
+
+    Raises:
+        IncompatibleError: The engine's replies include data that no page holds.
     """
     try:
         args = _context().resolved_server_args_dict()
     except ValueError as e:  # not running inside an engine
         log.debug("settings of %s: %s", storage_name, e)
         return Engine(storage_name, (), "+".join(filter(None, (revision, checkpoint_digest(storage_name)))), False)
+
+    side_state.check_outputs(args)
 
     # Elastic expert parallelism adds its current size to every key, so token queries must fail.
     algorithm = f"{SGLANG}/elastic-ep" if args["elastic_ep_backend"] else SGLANG
@@ -180,13 +188,30 @@ def identify(revision: str, storage_name: str = "", params: Any = None) -> Engin
     commit = snapshot_commit(path, args["revision"])
     if not commit and args["revision"] == snapshot_commit(_resolve_path(path, args["revision"], args["download_dir"])):
         commit = args["revision"]
+
+    # Counting the fingerprint's settings a second time would change namespaces that were right in 0.4.
+    settings = unlisted.find(_context().server_args) | _matching_variables()
+    others = {name: value for name, value in settings.items() if not _is_in_fingerprint(name)}
     return Engine(
         model=model,
         aliases=model_aliases(model, path, _context().server_args.model_path, args["served_model_name"]),
-        revision="+".join(filter(None, (revision, commit, _fingerprint(args, storage_name)))),
+        revision="+".join(filter(None, (revision, commit, _fingerprint(args, storage_name), revision_part(others)))),
         hashes_bigrams=_hashes_bigrams(args, params),
         hash_algorithm=algorithm + media_suffix(_config_text(args).decode(errors="replace")),
+        setting_digests=announce(settings),
     )
+
+
+def _is_in_fingerprint(name: str) -> bool:
+    return bool(_SETTING_PATTERN.search(name)) or _is_matching_variable(name)
+
+
+def _is_matching_variable(name: str) -> bool:
+    return bool(_ENV_PATTERN.match(name)) and not _INJECTED_ENV_PATTERN.fullmatch(name)
+
+
+def _matching_variables() -> dict[str, str]:
+    return without_declared({name: value for name, value in os.environ.items() if _is_matching_variable(name)})
 
 
 def _hashes_bigrams(args: dict[str, Any], params: Any) -> bool:
@@ -216,6 +241,9 @@ def _fingerprint(args: dict[str, Any], storage_name: str) -> str:
     from sglang.srt.lora.lora_registry import LoRARef
 
     inputs: dict[str, Any] = {name: value for name, value in args.items() if _SETTING_PATTERN.search(name)}
+    defaults = unlisted.defaults(_context().server_args)
+    inputs |= {name: defaults[name] for name in declared_harmless() & inputs.keys()}
+
     for path_setting, revision_setting in _CHECKPOINTS.items():
         inputs[path_setting] = _weights_digest(args[path_setting], args[revision_setting], args["download_dir"])
     inputs |= {setting: _weights_digest(args[setting]) for setting in _FILE_SETTINGS}
@@ -223,11 +251,7 @@ def _fingerprint(args: dict[str, Any], storage_name: str) -> str:
     inputs["names"] = [args["served_model_name"], storage_name]
     if (path := args["model_path"]) == args["served_model_name"]:  # the default
         inputs["names"] = [name.replace(path, canonical_name(path), 1) for name in inputs["names"]]
-    inputs["environment"] = {
-        name: value
-        for name, value in os.environ.items()
-        if _ENV_PATTERN.match(name) and not _INJECTED_ENV_PATTERN.fullmatch(name)
-    }
+    inputs["environment"] = _matching_variables()
 
     # SGLang's keys cover a startup adapter's name and path, but not its weights. Every later load,
     # even of the same adapter after its eviction, gets random keys.

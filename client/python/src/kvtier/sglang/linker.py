@@ -34,8 +34,8 @@ from kvtier._integration.pinning import PinSettings
 from kvtier._integration.sessions import SessionParams, SessionTracker
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._integration.trust import RequestPolicy, RequestSettings
-from kvtier.errors import InvalidError
-from kvtier.sglang import callers, keys, metrics, weights
+from kvtier.errors import IncompatibleError, InvalidError
+from kvtier.sglang import callers, keys, metrics, side_state, weights
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.exclusive import ExclusiveCache
 from kvtier.sglang.hooks import observe
@@ -129,7 +129,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         Raises:
             InvalidError: A setting is invalid.
-            IncompatibleError: The KV cache cannot be copied, or the settings require a tested release.
+            IncompatibleError: The engine cannot have the cache, and the settings require it.
         """
         options = Options(extra_config or {}, "linker_extra_config")
         settings = CommonSettings.parse(options)
@@ -149,7 +149,15 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             return
 
         weights.watch()
-        pools = DevicePools(server_args, params, components)
+        try:
+            if (scheduler := weights.scheduler()) is not None:
+                side_state.check_model(server_args, scheduler)
+            pools = DevicePools(server_args, params, components)
+            engine = keys.identify(revision, params=params)
+        except IncompatibleError as e:
+            release.disable_cache(str(e))
+            return
+
         observe(f"{_WRAPPER}.commit_completed_offloads", _on_offloads_committed)
         observe(f"{_CACHE}.insert", _on_inserted, after=True)
         observe(f"{_WRAPPER}.prefetch", _on_enqueued, after=True)
@@ -158,11 +166,14 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if not checks_nan:
             pools.checks.clear()
         log.info("kvtier: the check for NaN covers %s", describe_coverage(pools.checks.values()))
-        engine = keys.identify(revision, params=params)
         layout = _layout(pools, params, engine)
         instance = engine.instance(engine_url, layout.block_tokens) if engine_url and pools.rank == 0 else None
         self._client = settings.connect(
-            "sglang", engine_version=sglang.__version__[:64], ranks=(pools.rank,), instance=instance
+            "sglang",
+            engine_version=sglang.__version__[:64],
+            ranks=(pools.rank,),
+            instance=instance,
+            setting_digests=engine.setting_digests,
         )
         weights.report_updates_to(self._client)
         link = NodeLink(self._client, settings.salt, layout)

@@ -48,10 +48,14 @@ class Release:
         try:
             check_engine(adapter, merge(SGLANG, requirements), str(releases.SGLANG), problems)
         except IncompatibleError as e:
-            run_without_cache(str(e), self.fatal)
-            disabled_gauge().set(1)
+            self.disable_cache(str(e))
             return False
         return True
+
+    def disable_cache(self, reason: str) -> None:
+        """Report that the engine runs without the cache. Raises IncompatibleError if the settings require it."""
+        run_without_cache(reason, self.fatal)
+        disabled_gauge().set(1)
 
 
 @functools.cache
@@ -59,5 +63,5 @@ def disabled_gauge() -> Any:
     """Create a series that SGLang's /metrics collects from all its processes."""
     from prometheus_client import Gauge  # imported late, once SGLang has chosen the directory for that
 
-    help_text = "1 if the engine started without a usable cache: its release is untested, or its ranks share none."
+    help_text = "1 if the engine started without a usable cache. Its log has the reason."
     return Gauge("sglang:kvtier_disabled", help_text, multiprocess_mode="max")

@@ -97,13 +97,15 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         weights.watch()
         self._fetch_timeout = settings.fetch_timeout
         self._salt = settings.salt
+
+        # If this refuses the engine, it must not start. Without the backend, HiCache would give the same wrong hits.
         self._engine = identify(revision, str(storage_config.model_name))
         self._zero_copy = bool(extra.get("interface_v1"))
         self.requires_rank_local_backup = _leads_later_context_rank(storage_config)  # SGLang reads this
         self._is_storage_writer = bool(storage_config.is_storage_writer) or self.requires_rank_local_backup
         self._is_first_rank = not (storage_config.tp_rank or storage_config.pp_rank or storage_config.attn_cp_rank)
         instance = self._engine.instance(engine_url) if engine_url and self._is_first_rank else None
-        self._client = settings.connect("sglang", instance=instance)
+        self._client = settings.connect("sglang", instance=instance, setting_digests=self._engine.setting_digests)
         check_storage(storage_config, NodeLink(self._client, self._salt).cache_identity())
         self._purges = PageFence(self._client)
         self._lock = threading.Lock()

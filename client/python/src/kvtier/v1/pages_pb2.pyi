@@ -148,7 +148,14 @@ class CpuCopies(_message.Message):
     def __init__(self, cause: _Optional[_Union[CpuCopyCause, str]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "presence", "fences", "device", "instance")
+    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "presence", "fences", "device", "instance", "setting_digests")
+    class SettingDigestsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     ENGINE_VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -162,6 +169,7 @@ class Hello(_message.Message):
     FENCES_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    SETTING_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     engine: str
     engine_version: str
@@ -175,7 +183,8 @@ class Hello(_message.Message):
     fences: bool
     device: str
     instance: _types_pb2.EngineInstance
-    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., presence: bool = ..., fences: bool = ..., device: _Optional[str] = ..., instance: _Optional[_Union[_types_pb2.EngineInstance, _Mapping]] = ...) -> None: ...
+    setting_digests: _containers.ScalarMap[str, int]
+    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., presence: bool = ..., fences: bool = ..., device: _Optional[str] = ..., instance: _Optional[_Union[_types_pb2.EngineInstance, _Mapping]] = ..., setting_digests: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class Fence(_message.Message):
     __slots__ = ("slot", "value")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -19,7 +19,7 @@ from kvtier._integration import checkpoint
 from kvtier._integration.logs import log_failure
 from kvtier._integration.weights import loads_other_files, model_tensors, tensor_digest
 from kvtier.errors import IncompatibleError
-from kvtier.vllm import identity
+from kvtier.vllm import identity, unlisted
 
 if TYPE_CHECKING:
     from vllm.lora.lora_model import LoRAModel
@@ -38,6 +38,7 @@ class Source:
     files: tuple[str, ...]  # each checkpoint's digest, as the worker's machine sees it
     problem: str = ""  # why the files may not be what the worker has loaded
     has_other_files: bool = False  # a model has also loaded files that those digests do not cover
+    settings: dict[str, str] = field(default_factory=dict)  # see unlisted.of_worker
 
 
 def before_load(worker: WorkerWrapperBase) -> None:
@@ -77,10 +78,15 @@ def describe_source(worker: WorkerWrapperBase) -> Source:
             return Source(files, f"{path} changed while the engine was starting: restart the engine")
 
     try:
-        return Source(files, has_other_files=any(map(loads_other_files, _models(worker).values())))
+        settings = unlisted.of_worker()
+    except Exception as e:
+        return Source(files, f"a worker cannot list its settings ({e!r})")
+
+    try:
+        return Source(files, has_other_files=any(map(loads_other_files, _models(worker).values())), settings=settings)
     except Exception as e:  # a worker of another platform may not expose its models
         log_failure("inspecting the model", e)
-        return Source(files)
+        return Source(files, settings=settings)
 
 
 def _models(worker: WorkerWrapperBase) -> dict[str, torch.nn.Module]:

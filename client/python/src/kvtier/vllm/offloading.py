@@ -93,7 +93,8 @@ def prepare_tier(config: dict[str, Any], vllm_config: VllmConfig, kv_cache_confi
     check_causal(vllm_config, kv_cache_config)
     use_vllm_logger()
     salts = RequestSalts(WeightTracker(vllm_config, is_only_cache=False), vllm_config.lora_config is not None)
-    config[_ENGINE_KEY] = engine_identity(vllm_config, kv_cache_config, salts.weights.revision) | {"salts": salts}
+    engine = engine_identity(vllm_config, kv_cache_config, salts.weights.revision)
+    config[_ENGINE_KEY] = engine | {"salts": salts, "setting_digests": salts.weights.setting_digests}
     return salts
 
 
@@ -150,7 +151,9 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         if url:
             model, aliases = self._layout.model, self._layout.aliases
             instance = EngineInstance(url.partition("://")[2], model, url, 0, engine["dp_rank"], aliases)
-        self._client = settings.connect("vllm-tier", fences=True, instance=instance)
+        self._client = settings.connect(
+            "vllm-tier", fences=True, instance=instance, setting_digests=engine.get("setting_digests")
+        )
 
         # If the host region is a shared file, the node reads stored rows directly from it.
         region_fd = find_mapping_fd(self._rows.ctypes.data)

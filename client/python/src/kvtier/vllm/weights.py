@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 import blake3
 
 from kvtier._integration.logs import log_failure
-from kvtier.vllm import handover, identity, loaded, plugin
+from kvtier._integration.unlisted import announce, revision_part
+from kvtier.vllm import handover, identity, loaded, plugin, unlisted
 from kvtier.vllm.salts import HashSalts
 
 if TYPE_CHECKING:
@@ -48,7 +49,8 @@ class WeightTracker:
     workers digest, which happens only after a call that can change weights, or when an adapter is loaded.
 
     Attributes:
-        revision: Identifies the weights at startup, for the namespace.
+        revision: Identifies the weights and settings at startup, for the namespace.
+        setting_digests: Describes those settings to the node; see Client.
         can_digest: Whether the tracker can tell that the weights are unchanged after a reset of the prefix cache.
     """
 
@@ -74,6 +76,10 @@ class WeightTracker:
         self.revision = identity.content_revision(vllm_config)
         sources: list[loaded.Source] = self._call_workers(loaded.describe_source) if core is not None else []
         problem = self._startup_problem(sources)
+
+        settings = unlisted.of_engine(vllm_config, [source.settings for source in sources])
+        self.revision = "+".join(filter(None, (self.revision, revision_part(settings))))
+        self.setting_digests = announce(settings)
 
         digest = None if problem or not _has_stable_parameters(vllm_config) else self._digest()
         self.can_digest = digest is not None

@@ -430,7 +430,7 @@ def test_unsupported_caches_are_refused(engines: Any, node: Node) -> None:
     subclassed.__class__ = type("PoolWithMoreState", (type(subclassed),), {})
     for pool in (attention_pool(kv_cache_layout="hnd"), subclassed):
         with pytest.raises(kvtier.IncompatibleError, match="use the storage backend"):
-            engines(node, pool=pool)
+            engines(node, pool=pool, fail_on_untested_version=True)
 
     params = dataclasses.replace(sglang_ranks.cache_params("mla"), attn_cp_size=2)
     with pytest.raises(kvtier.IncompatibleError, match="context parallelism"):

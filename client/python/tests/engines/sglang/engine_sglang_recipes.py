@@ -349,5 +349,11 @@ def test_warning_names_the_flags_that_fix_the_page_size(node: Node, config: Any,
 )
 def test_refusal_does_not_advise_a_backend_that_sglang_refuses(node: Node, flags: str, advice: str) -> None:
     recipe = Recipe("m", "", SMALL_QWEN, flags)
-    with pytest.raises(AssertionError, match=f"cannot copy this KV cache: .*; {advice}, or run without kvtier"):
-        on_ranks(recipe.ranks, start_and_listen, *complete(node, recipe))
+
+    def logged_reason(path: str, flags: list[str]) -> str:
+        with mock.patch.object(logging.getLogger("kvtier"), "error") as error:
+            Engine(path, flags)
+        return error.call_args.args[1]
+
+    for reason in on_ranks(recipe.ranks, logged_reason, *complete(node, recipe)):
+        assert re.search(f"cannot copy this KV cache: .*; {advice}, or run without kvtier", reason)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import subprocess
 import sys
 import urllib.error
@@ -21,11 +22,13 @@ from engine_vllm_scheduling import MODELS, Start, node, prompt, start, vllm_log,
 from engine_vllm_sim import SimulatedEngine, _Backend
 from launcher import Node
 from test_checkpoint import clock_tick
+from vllm import envs
 from vllm.config import LoadConfig, ModelConfig
+from vllm.lora.request import LoRARequest
 
 import kvtier
 from kvtier._integration import blocks
-from kvtier.vllm import compat, identity, release
+from kvtier.vllm import compat, identity, release, unlisted
 
 # ruff: noqa: F811
 
@@ -247,3 +250,66 @@ def test_token_query_with_media_fails(start: Start, node: Node, tmp_path: Path) 
         query(node, str(tmp_path), [*tokens, 31_999])
     with refused.value as response:
         assert b"a prompt with media" in response.read()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("VLLM_MOE_ROUTING_SIMULATION_STRATEGY", "uniform_random"),
+        ("VLLM_HUMMING_ONLINE_QUANT_CONFIG", '{"dtype": "int4"}'),
+        ("VLLM_OF_A_LATER_RELEASE", "hunter2"),
+        ("code_revision", "hunter2"),
+    ],
+)
+def test_setting_separates_engines_unless_declared_harmless(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, name: str, value: str
+) -> None:
+    monkeypatch.setitem(envs.environment_variables, "VLLM_OF_A_LATER_RELEASE", lambda: os.getenv(name))
+    variables, options = ({name: value}, {}) if name.isupper() else ({}, {name: value})
+
+    def hit_with_setting(tokens: list[int], **more_variables: str) -> list[int]:
+        with mock.patch.dict(os.environ, variables | more_variables):
+            return start(node, engine=options).run(tokens)
+
+    start(node).run(prompt(100), prompt(100, seed=1))
+    assert [hit_with_setting(prompt(100)), hit_with_setting(prompt(100))] == [[0], [96]]
+    status = node.status()
+    assert f"they differ in the settings {name};" in status
+    assert value not in status
+    assert hit_with_setting(prompt(100, seed=1), KVTIER_HARMLESS_SETTINGS=name) == [96]
+
+
+def test_harmless_settings_do_not_separate_engines(start: Start, node: Node) -> None:
+    default = start(node)
+    default.run(prompt(100))
+    assert "settings" not in layout_of(default).revision, "it must keep its namespace of 0.4"
+
+    variables = {"VLLM_NIXL_SIDE_CHANNEL_PORT": "5601", "VLLM_HOST_IP": "127.0.0.2", "VLLM_API_KEY": "secret"}
+    variables |= {"VLLM_SERVICE_HOST": "10.0.0.9", "VLLM_ROUTER_PORT": "tcp://10.0.0.9:80"}  # of Kubernetes
+    variables |= {"VLLM_MARLIN_USE_ATOMIC_ADD": "0"}  # its default
+    with mock.patch.dict(os.environ, variables):
+        assert start(node, engine={"max_num_batched_tokens": 512}).run(prompt(100)) == [96]
+
+
+def test_settings_of_every_worker_count(start: Start, node: Node) -> None:
+    def hit(*gpus: str) -> list[int]:
+        with mock.patch.object(unlisted, "hardware", side_effect=[{"gpu_architecture": gpu} for gpu in gpus]):
+            return start(node, engine={"tensor_parallel_size": 2}).run(prompt(100))
+
+    assert [hit("gfx942", "gfx942"), hit("gfx942", "gfx950"), hit("gfx942", "gfx942")] == [[0], [0], [96]]
+
+
+def test_adapter_pages_depend_on_the_setting_for_embeddings(start: Start, node: Node, tmp_path: Path) -> None:
+    (tmp_path / "adapter_model.bin").write_text("weights")
+    adapter = LoRARequest("a", 1, str(tmp_path))
+
+    def hit(**options: Any) -> int:
+        engine = start(node, engine={"enable_lora": True} | options)
+        engine.core.add_lora(adapter)
+        request = engine.add(prompt(100), lora_request=adapter)
+        engine.drain()
+        return engine.first_computed[request.request_id]
+
+    assert [hit(), hit()] == [0, 96]
+    if release.current() >= (0, 35):
+        assert hit(enable_lora_embedding_modules=True) == 0
