@@ -261,7 +261,10 @@ func (s *Service) reopen(
 		return nil, err
 	}
 
-	if req.GetRetention() != nil {
+	// Engines send a TTL without a priority for every untrusted request. That must not undo a priority that an
+	// operator has set. The session's blocks would also keep it for good, because closing would no longer end it.
+	wouldDropPriority := req.GetRetention().GetPriority() == 0 && rec.GetRetention().GetPriority() > 0
+	if req.GetRetention() != nil && !wouldDropPriority {
 		if err := s.setRetention(ctx, rec, req.GetRetention()); err != nil {
 			return nil, err
 		}

@@ -125,6 +125,17 @@ def test_session_without_a_priority_leaves_that_of_its_blocks(nodes: Nodes, engi
     assert set(block_priorities(node).values()) == {70}
 
 
+def test_request_without_a_priority_leaves_that_of_its_session(nodes: Nodes, engines) -> None:
+    node = nodes(bootstrap="true", **CLUSTER)
+    engine = engines(node)
+    for blocks, retention in ((2, RETENTION), (3, kvtier.Retention(0, 600.0))):
+        request = engine.request(SessionParams("talk", retention), chain(1, blocks))
+        engine.wait_for_blocks("talk", blocks)
+        request.end()
+        eventually("the tracker to drop the session", lambda: not engine.tracker._sessions_in_use)
+    assert session_terms(node, "talk") == (70, 3600, False)
+
+
 def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
     node = nodes(name="only", bootstrap="true", **CLUSTER)
     engine = engines(node)
