@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 HARMLESS_FILE = Path(__file__).with_name("harmless.txt")
 
+# Undeclared variables of vLLM and of its models' own code. The many others that it reads configure its libraries.
+_UNDECLARED_PREFIXES = ("VLLM_", "FLA_", "INKLING_", "MINIMAX_KVFP4_", "MONO_", "XHS_", "ZAYA_")
+
 # envs.py quotes every variable, in order to declare it.
 SOURCE = EngineSource(tuple(vllm.__path__), prefixes=("VLLM_",), skipped=("benchmarks", "collect_env.py", "envs.py"))
 
@@ -35,7 +38,7 @@ def of_worker() -> dict[str, str]:
     for name, text in without_listed(os.environ.copy(), HARMLESS_FILE).items():
         parse = envs.environment_variables.get(name)
         if parse is None:
-            if name.startswith("VLLM_") and name in SOURCE.variables:
+            if name.startswith(_UNDECLARED_PREFIXES) and name in SOURCE.variables:
                 found[name] = text
             continue
 
