@@ -48,6 +48,10 @@ class LMCache(HTTPServer):
 
 
 class LMCacheServer(NamedServer):
+    # At startup, a CPU worker searches every loaded module for kernels, and fails on one that LMCache imports.
+    # A forked worker would have inherited that module.
+    forked_from = None
+
     def __init__(self, node: Node, directory: Path, cache: LMCache, flags: Sequence[str] = ()) -> None:
         self.cache = cache
         settings = {"lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": cache.port}
