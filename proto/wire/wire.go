@@ -19,8 +19,10 @@ const (
 	MaxChunkBytes = 1 << 20
 	// MaxNameBytes bounds engine names, versions and group ids.
 	MaxNameBytes = 64
-	// MaxSettings and MaxSettingNameBytes bound the settings that an engine reports.
-	MaxSettings, MaxSettingNameBytes = 128, 96
+	// MaxSettings limits the settings that an engine reports.
+	MaxSettings = 128
+	// MaxSettingNameBytes bounds the name of each.
+	MaxSettingNameBytes = 96
 	// MaxRanks limits the ranks of an attachment and of a group.
 	MaxRanks = 1024
 	// MinSecretBytes and MaxSecretBytes bound a group's secret.
