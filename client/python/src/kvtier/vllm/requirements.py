@@ -22,6 +22,7 @@ _CONFIG: Requirements = {
         *("quantization", "quantization_config", "model_class_overrides", "multimodal_config"),
         *("max_model_len", "original_max_model_len", "get_and_verify_max_len", "is_prefix_caching_supported"),
         *("try_get_generation_config", "override_generation_config", "is_moe", "code_revision", "model_impl"),
+        *("is_hybrid", "is_attention_free"),
     ),
     "vllm.envs:": ("environment_variables",),
     "vllm.config:CacheConfig": ("enable_prefix_caching", "enable_extensible_kv_cache>=0.34"),

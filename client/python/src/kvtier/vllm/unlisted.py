@@ -69,6 +69,11 @@ def of_engine(vllm_config: VllmConfig, workers: Sequence[Mapping[str, str]]) -> 
         by_rank = [worker.get(name) for worker in workers]
         found[name] = by_rank[0] if len(set(by_rank)) == 1 else by_rank
 
+    # vLLM sets this for every engine with NIXL, but it concerns only recurrent states.
+    has_states = vllm_config.model_config.is_hybrid or vllm_config.model_config.is_attention_free
+    if not has_states:
+        found.pop("VLLM_SSM_CONV_STATE_LAYOUT", None)
+
     # These options select the code of a model.
     for prefix, model in (("", vllm_config.model_config), ("draft_", draft_model(vllm_config))):
         if model is None:
