@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -38,6 +39,19 @@ func (p *deferredPeers) AskToKeep(ctx context.Context, o tier.Offer) []paging.Bl
 		return c.AskToKeep(ctx, o)
 	}
 	return nil
+}
+
+// Forecast implements tier.Peers.
+func (p *deferredPeers) Forecast(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	due time.Time,
+) tier.PeerForecast {
+	if c := p.cluster.Node(); c != nil {
+		return c.Forecast(ctx, ns, hashes, due)
+	}
+	return tier.PeerForecast{}
 }
 
 // FetchRemote implements tier.Peers.

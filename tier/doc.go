@@ -32,6 +32,7 @@
 //	level     RAM, the HBM of one device, or all disks together
 //	copy      the pages that one block has in one level
 //	row       one block of a request; its columns are the requested parts
+//	load      the reads of one hit, on all ranks; admitted once, then served in order (loads.go)
 //	spare     a sliding-window page that no request is likely to need again
 //
 // # Components

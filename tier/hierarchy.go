@@ -170,6 +170,8 @@ func (h *Hierarchy) Tick() {
 	for _, t := range h.namespaces.tenants {
 		h.catalog.expireHandovers(t, now, yield)
 		h.expireMirrorHoldsLocked(t, now)
+		t.loads.expire(now, h.catalog.index.isAttached)
+		h.mu.maybeYield(len(t.loads.admitted) * lookupCost)
 	}
 
 	h.expireBlocksLocked()

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -15,11 +16,12 @@ import (
 // This file implements the scheduler's fair queueing. A transfer moves one page. A flow is the
 // transfers of one request, and a lane is the queue in front of one disk, device bus or network.
 // Each lane gives the tenants equal bytes, and serves a tenant's flows in round-robin order, one batch
-// at a time. It measures its own throughput so that a fetch can predict when its pages will arrive.
+// at a time. The flows of loads pass their turns to the tenant's earliest load. A lane measures its own
+// throughput so that a fetch can predict when its pages will arrive.
 
 // Flow priorities. Prefetches use 0 to MaxPriority.
 const (
-	migrationPriority = MaxPriority + 1 // also reads for peers
+	migrationPriority = MaxPriority + 1 // also reads for peers, unless an engine is waiting
 	demandPriority    = MaxPriority + 2 // a caller is waiting
 )
 
@@ -32,6 +34,12 @@ type flow struct {
 	clock    *waittime.Clock // nil unless an engine is waiting
 	peer     string          // the node that the pages are read for, if it is not this one
 	queues   []*flowQueue    // one per lane that the flow has used
+
+	load Load // a read for a peer has only its Due
+
+	// For a peer's read.
+	keepsTurnsFrom time.Time   // see maxPeerYield
+	wasContended   atomic.Bool // see PeerReader.WasContended; also read without the lock
 
 	transfers    []*transfer // those that the flow waits for; may include finished ones
 	pendingPages int
@@ -72,6 +80,7 @@ type flowQueue struct {
 	lane         *lane
 	share        *laneShare // of the flow's tenant
 	transfers    container.FIFO[*transfer]
+	since        time.Time // when transfers was last empty
 	queuedBytes  int64
 	running      int // batches
 	runningPages int
@@ -94,6 +103,7 @@ func (f *flow) queueOn(l *lane) *flowQueue {
 // push appends a transfer. A queue that was empty joins the end of the lane's waiting list.
 func (q *flowQueue) push(t *transfer) {
 	if q.transfers.Len() == 0 {
+		q.since = time.Now()
 		q.lane.waiting = append(q.lane.waiting, q)
 	}
 	q.transfers.Push(t)
@@ -237,10 +247,12 @@ func (l *lane) nextBatch() *transferBatch {
 			return nil
 		}
 
+		i = l.passTurn(i)
+
 		// Fill a batch from the front of the queue, skipping transfers that another flow has
 		// started.
 		q := l.waiting[i]
-		batch := &transferBatch{queue: q}
+		batch := &transferBatch{queue: q, queued: q.since}
 		limit := l.batchBytes
 		if l.weightBytes > 0 && !l.isFast {
 			limit = l.weightBytes
@@ -283,9 +295,46 @@ func (l *lane) nextBatch() *transferBatch {
 		q.runningBytes += batch.bytes
 		if q.flow.peer != "" {
 			q.addPeerBytes(batch.bytes)
+			if slices.ContainsFunc(l.waiting, q.contendsWith) {
+				q.flow.wasContended.Store(true)
+			}
 		}
 		return batch
 	}
+}
+
+// passTurn returns the index in l.waiting of the queue that uses the turn of queue i. A load passes its turn to the
+// earliest one of its tenant: a hit is useful only once it is complete, so taking turns would delay them all until
+// the last one is. Other tenants and flows without a load keep their turns, whatever the due times are.
+//
+// The earliest load may exceed its limit on running work this way, or several would still share a deep queue.
+func (l *lane) passTurn(i int) int {
+	q := l.waiting[i]
+	if q.flow.load.Due.IsZero() || (q.flow.peer != "" && time.Now().After(q.flow.keepsTurnsFrom)) {
+		return i
+	}
+
+	// The ranks of a load have the same due time, and the one that has waited longest goes first.
+	earliest := q
+	for _, other := range l.waiting {
+		due := other.flow.load.Due
+		isEarlier := other.share == q.share && !due.IsZero() && due.Before(earliest.flow.load.Due)
+		if isEarlier && !other.waitsForBuffers() {
+			earliest = other
+		}
+	}
+	if earliest == q {
+		return i
+	}
+
+	l.waiting = append(slices.Delete(l.waiting, i, i+1), q)
+	return slices.Index(l.waiting, earliest)
+}
+
+// contendsWith reports whether two queues read for different nodes, and at least one of them for a load.
+func (q *flowQueue) contendsWith(other *flowQueue) bool {
+	hasLoad := !q.flow.load.Due.IsZero() || !other.flow.load.Due.IsZero()
+	return hasLoad && q.flow.peer != other.flow.peer
 }
 
 // fastLaneRate is the speed of one batch, in bytes per second, from which a lane forms large batches.

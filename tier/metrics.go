@@ -61,6 +61,8 @@ type Metrics struct {
 	ExpiredBlocks       int64 // dropped because of their tenant's Limits
 	IndexEvictedBlocks  int64 // evicted, or not recovered, because of Config.MaxIndexBytes
 	DiskEvictedBlocks   int64 // evicted from the disk
+	AdmittedLoads       int64 // hits that AdmitLoad found worth their wait
+	DeclinedLoads       int64 // hits that it left to the engine to compute
 	PrefetchBlocks      int64 // blocks that prefetches started loading
 	PrefetchUseful      int64 // used while still pinned by the prefetch
 	PrefetchLate        int64 // requested before the load finished

@@ -19,6 +19,7 @@ type tenant struct {
 	quota Quota
 
 	grants      tenantGrants
+	loads       loadTable
 	namespaces  paging.NamespaceUsage
 	newest      map[string]*namespace  // by model: the one that was registered last
 	models      map[string]*modelStats // by ModelName
@@ -183,6 +184,7 @@ func (t *namespaceTable) ensureTenant(name string) *tenant {
 	added.grants.ends = GrantEnds{}
 	added.grants.bySalt = map[SaltHash]grantCost{}
 	added.grants.pagesByLargestSlot = map[int64]int64{}
+	added.loads = newLoadTable()
 	added.models = map[string]*modelStats{}
 	t.tenants = append(t.tenants, added)
 	t.catalog.addTenant(added.quota, t.learned[name])

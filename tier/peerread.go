@@ -110,6 +110,7 @@ func (h *Hierarchy) openReader(id paging.NamespaceID, blocks []paging.BlockParts
 		row.ramRefs = slices.Clone(catalog.ram.refsOf(blk))
 		row.sums = slices.Clone(catalog.index.sumsOf(blk))
 		if isUse {
+			delete(catalog.index.upcoming, blk.id)
 			h.mu.applyHit(hit{
 				block: blk, level: catalog.ram, now: ns.lastUsed, at: started,
 				remote: true, byPeer: true, otherRank: !want.Parts.Has(ns.countedPart),
@@ -118,6 +119,23 @@ func (h *Hierarchy) openReader(id paging.NamespaceID, blocks []paging.BlockParts
 	}
 	return reader, nil
 }
+
+// maxPeerYield is how long a peer's request passes its turns to earlier loads. A waiting request holds a part of that
+// peer's budget for the link, which its other tenants and its more urgent loads need. The budget is small, so what a
+// peer gets out of order is a few percent of the disks' bandwidth.
+const maxPeerYield = 100 * time.Millisecond
+
+// SetAwaited says that an engine is waiting for the pages, so that they rank like those of a local fetch. due is that
+// of its load, or zero if it has none. It must be called before Load.
+func (r *PeerReader) SetAwaited(due time.Time) {
+	r.flow.priority = demandPriority
+	r.flow.load.Due = due
+	r.flow.keepsTurnsFrom = time.Now().Add(maxPeerYield)
+}
+
+// WasContended reports whether the reads have shared a queue of loads with other nodes. Their time then says
+// nothing about this node's speed.
+func (r *PeerReader) WasContended() bool { return r.flow.wasContended.Load() }
 
 // Layout returns the pages' layout, which the caller must not modify.
 func (r *PeerReader) Layout() *paging.Layout { return &r.ns.spec.Layout }
@@ -145,8 +163,8 @@ func (r *PeerReader) Page(i, part int) (bytes []byte, sum uint64, needsLoad bool
 }
 
 // Load starts reading pages from disk or HBM for a peer, whose name must not be empty, and returns
-// without waiting. The reads are batched like those of a local fetch, but yield to it. A bad copy is
-// dropped. All calls on one reader must name the same peer.
+// without waiting. The reads are batched like those of a local fetch, but yield to it unless they are
+// awaited. A bad copy is dropped. All calls on one reader must name the same peer.
 //
 // done is called once for each pages[i], but not after Close. It runs under the Hierarchy's lock, so
 // it must neither block nor call the Hierarchy. data is valid until Release or Close.

@@ -24,10 +24,22 @@ type Peers interface {
 	// promised to keep before ctx ended. The offer may exceed MaxOfferBlocks. It may also be a pass, which
 	// gets no promises.
 	AskToKeep(ctx context.Context, o Offer) []paging.BlockHash
+	// Forecast finds the peer from which a load would read each block, and asks those peers how long it would wait for
+	// their disks. It returns within a fraction of a second.
+	Forecast(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash, due time.Time) PeerForecast
 	// FetchRemote reads each page from a peer into its Dst. It calls done exactly once per page,
 	// from any goroutine, with the verified checksum or an error, and does not touch that Dst
 	// afterwards. It returns when all pages are done, which is promptly once ctx ends.
 	FetchRemote(ctx context.Context, ns paging.NamespaceID, pages []RemotePage, done func(i int, sum uint64, err error))
+}
+
+// PeerID identifies a peer. The zero value stands for none.
+type PeerID [16]byte
+
+// PeerForecast is the result of Peers.Forecast. The zero value says that nothing is known.
+type PeerForecast struct {
+	Holders []PeerID                 // for each block
+	Waits   map[PeerID]time.Duration // see Hierarchy.ForecastPeerLoad
 }
 
 // Store describes an object store, whose pages Peers.FetchRemote reads if no peer delivers them. Its methods
@@ -47,10 +59,13 @@ type RemotePage struct {
 	Part int
 	Dst  []byte // destination slot
 
-	IsCopy bool // for a prefetch or a migration; the same in all pages of a call
+	IsCopy bool      // for a prefetch or a migration; the same in all pages of a call
+	Due    time.Time // of the page's load, or zero; likewise
 
 	// FromStore is set by FetchRemote, before it reports the page, if the object store has delivered it.
 	FromStore bool
+	// From is set likewise, if a peer has delivered it.
+	From PeerID
 	// LastUsed is set likewise, if the tenant has a maximum age: the last use of the source's copy, in Unix seconds.
 	LastUsed uint32
 }

@@ -45,6 +45,11 @@ func (peer *fakePeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, r
 // HasUnreachableHolder implements tier.Peers.
 func (peer *fakePeer) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
+// Forecast implements tier.Peers.
+func (*fakePeer) Forecast(context.Context, paging.NamespaceID, []paging.BlockHash, time.Time) tier.PeerForecast {
+	return tier.PeerForecast{}
+}
+
 // AskToKeep implements tier.Peers.
 func (peer *fakePeer) AskToKeep(_ context.Context, o tier.Offer) (hashes []paging.BlockHash) {
 	kept, _ := peer.Cluster().PromiseToKeep(&o, false /* winsTie */)

@@ -35,6 +35,7 @@ type PrefetchRequest struct {
 	Priority   uint8              // 0 to MaxPriority; higher priorities load first
 	Deadline   time.Time          // when the pages stop being useful; required
 	Engine     EngineID           // as in FetchRequest
+	Load       Load               // if set, the pages are read in that load's turn, whatever the Priority
 
 	// MaxLoadingBytes, if positive, lowers the limit on the bytes that are loading at one time.
 	MaxLoadingBytes int64
@@ -79,6 +80,7 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 		Device:     req.Device,
 		NUMANodes:  req.NUMANodes,
 		Engine:     req.Engine,
+		Load:       req.Load,
 	})
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -97,6 +99,7 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	// The loads outlive this call. They end at the request's deadline, on Cancel or on Close.
 	ctx, cancel := context.WithDeadline(h.lifecycle.requestCtx, req.Deadline)
 	handle := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
+	f.ns.tenant.loads.addReader(f, cancel)
 	load := newLoader(ctx, f)
 	load.cutoff = cutoff{} // load even the blocks that are predicted to arrive late
 	if req.MaxLoadingBytes > 0 {
@@ -105,7 +108,9 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	}
 	load.alloc.prefetch = true
 	load.alloc.priority = min(req.Priority, MaxPriority)
-	load.flow.priority = int(load.alloc.priority)
+	if !f.belongsToLoad() {
+		load.flow.priority = int(load.alloc.priority)
+	}
 	handle.admitLocked(load, uint32(req.Deadline.Unix())+1)
 
 	// With nothing to load, finish here so that the handle is already done when it is returned.
@@ -233,6 +238,7 @@ func (p *PrefetchHandle) loadLocked(l *loader) {
 
 	// Release the fetch's own pins. The timed pins keep the loaded blocks resident.
 	l.releaseLocked()
+	l.ns.tenant.loads.removeReader(l.fetch)
 	l.ns.tenant.prefetches--
 	h.recycleFetch(l.fetch)
 	h.prefetches--

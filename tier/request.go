@@ -34,6 +34,10 @@ type FetchRequest struct {
 	NoWait       bool        // if anything needs loading, return nil without side effects
 	Engine       EngineID    // the reader, if it is an attached engine
 
+	// Load, if set, makes the fetch wait for that load's turn. Only a PrefillRate then shortens it before its
+	// deadline.
+	Load Load
+
 	// Positions gives each block's chain position in ModeSet. If nil, blocks are consecutive from
 	// FirstBlock.
 	Positions []uint32

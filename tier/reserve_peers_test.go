@@ -29,6 +29,11 @@ func (p *scriptedHolder) Locate(_ paging.NamespaceID, hashes []paging.BlockHash,
 
 func (*scriptedHolder) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
+// Forecast implements tier.Peers.
+func (*scriptedHolder) Forecast(context.Context, paging.NamespaceID, []paging.BlockHash, time.Time) tier.PeerForecast {
+	return tier.PeerForecast{}
+}
+
 func (p *scriptedHolder) AskToKeep(_ context.Context, o tier.Offer) []paging.BlockHash {
 	p.offers = append(p.offers, o)
 	return slices.DeleteFunc(o.Hashes(), func(hash paging.BlockHash) bool { return hash == p.declines })

@@ -99,6 +99,7 @@ type transferBatch struct {
 	queue     *flowQueue
 	transfers []*transfer
 	bytes     int64
+	queued    time.Time // since when its flow has waited for the lane
 	started   time.Time
 }
 
@@ -139,8 +140,9 @@ func newScheduler(cfg *Config, lc *lifecycle, c *catalog) *scheduler {
 		s.fromDevice = append(s.fromDevice, &lane{laneLimits: limits, stage: waittime.StageDevice})
 	}
 
-	// The peer transport splits a batch by source node and does its own flow control.
-	limits := laneLimits{depth: 256, batchPages: maxLoadingPages, batchBytes: math.MaxInt64, flowBytes: math.MaxInt64}
+	// The peer transport splits a batch by source node and does its own flow control. Batches wait there, so the
+	// depth is large enough that the queue for one peer does not keep others from starting.
+	limits := laneLimits{depth: 8192, batchPages: maxLoadingPages, batchBytes: math.MaxInt64, flowBytes: math.MaxInt64}
 	limits.flowPages = math.MaxInt
 	s.network = &lane{laneLimits: limits, stage: waittime.StageNetwork}
 	return s
@@ -372,13 +374,18 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 		// The transfers pin their blocks and own their slots, so this needs no lock.
 		pages := make([]RemotePage, len(batch.transfers))
 		for i, t := range batch.transfers {
-			pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t), IsCopy: isCopy}
+			pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t), IsCopy: isCopy, Due: f.load.Due}
 		}
 
 		start := time.Now()
 		arrivals := arrivalBuffer{mu: s.mu, finishLocked: func(a arrival) {
 			if t := batch.transfers[a.index]; a.err == nil && !t.onlyInStore {
 				f.peerMeter.record(start, a.at, t.bytes, true /* hasBacklog */)
+			}
+			if t := batch.transfers[a.index]; a.err == nil {
+				from := readSource{peer: pages[a.index].From}
+				f.recordRead(from, completedRead{queued: start, end: a.at, bytes: t.bytes, requestedBytes: batch.bytes})
+				t.countAsRead(from)
 			}
 			if a.err == nil && ns.tenant.quota.MaxAge > 0 {
 				lastUsed := pages[a.index].LastUsed
@@ -453,6 +460,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 			l.hung -= l.weightOf(batch)
 		} else if errors.Join(errs...) == nil {
 			l.meter.record(start, time.Now(), batch.bytes, l.hasBacklog())
+			batch.countDiskRead(end)
 		}
 
 		l.inDriver = slices.DeleteFunc(l.inDriver, func(other *transferBatch) bool { return other == batch })
@@ -471,6 +479,20 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 		l.finishBatch(batch)
 		s.dispatchLaneLocked(l)
 	})
+}
+
+// countDiskRead passes a batch that has succeeded to the forecasts, if it ran on a disk. The lock must be held.
+func (b *transferBatch) countDiskRead(end time.Time) {
+	q := b.queue
+	if q.lane.stage != waittime.StageDisk {
+		return
+	}
+
+	from, requested := readSource{disk: q.lane}, q.runningBytes+q.queuedBytes
+	q.flow.recordRead(from, completedRead{queued: b.queued, end: end, bytes: b.bytes, requestedBytes: requested})
+	for _, t := range b.transfers {
+		t.countAsRead(from)
+	}
 }
 
 // callDriver moves the pages of one batch and returns an error for each. disk is the driver for a

@@ -37,6 +37,7 @@ func (h *Hierarchy) judgeDisksLocked(now time.Time) {
 		if d.excluded = d.speed.Excluded(); d.excluded {
 			h.scheduler.abandonLaneLocked(h.scheduler.disks[d.num])
 		}
+		h.scheduler.abandonHungLoadsLocked(h.scheduler.disks[d.num], now)
 		if changed {
 			h.reportExclusionLocked(d)
 		}
@@ -118,6 +119,22 @@ func (s *scheduler) abandonLaneLocked(l *lane) {
 		isScrub := t.buffer != nil && len(t.waiters) > 0 && t.waiters[0].flow.peer == ""
 		if t.lane == l && !isScrub {
 			s.abandonLocked(t)
+		}
+	}
+}
+
+// abandonHungLoadsLocked ends the hung transfers that a load waits for. A disk with a few bad sectors is not excluded,
+// and a load's deadline is too distant to detect them.
+func (s *scheduler) abandonHungLoadsLocked(l *lane, now time.Time) {
+	isLoad := func(w waiter) bool { return !w.flow.load.Due.IsZero() }
+	for _, batch := range l.inDriver {
+		if now.Sub(batch.started) < hangTimeout {
+			return
+		}
+		for _, t := range batch.transfers {
+			if slices.ContainsFunc(t.waiters, isLoad) {
+				s.abandonLocked(t)
+			}
 		}
 	}
 }

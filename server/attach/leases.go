@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/auth"
 )
 
@@ -83,7 +84,7 @@ func (m *Manager) AdmitFetch(tenant string, blocks int, parts paging.PartSet) (d
 	pages := blocks * parts.Len()
 	quota := pageQuota{limiter: m.fetchLimiter, tenant: tenant}
 	if err := quota.acquire(pages); err != nil {
-		return nil, err
+		return nil, kvstatus.WithRetry(err, 100*time.Millisecond) // the running fetches end by themselves
 	}
 	return func() { quota.release(pages) }, nil
 }

@@ -69,6 +69,20 @@ func (node *testNode) fetchRandom(rng *rand.Rand, ns paging.NamespaceID, chainID
 		req.Mode = tier.ModeSet
 	}
 	timeout := time.Duration(50+rng.IntN(3000)) * time.Millisecond
+
+	// Half of the fetches are loads, of which some are aborted while they wait.
+	if rng.IntN(2) == 0 {
+		req.Load = tier.Load{ID: rng.Uint64() | 1, Due: time.Now().Add(timeout)}
+		req.Windowed = req.Mode == tier.ModePrefix
+		node.withTiers(func(h *tier.Hierarchy) error {
+			time.AfterFunc(time.Duration(rng.IntN(50))*time.Millisecond, func() {
+				h.EndLoad(node.tc.Namespace.Tenant, req.Load.ID)
+			})
+			_, err := h.AdmitLoad(node.tc.T.Context(), req, timeout)
+			return err
+		})
+	}
+
 	got, ok := node.fetch(req, timeout)
 	if ok && got.took > timeout+100*time.Millisecond {
 		node.tc.T.Errorf("a Fetch at node %d took %v, its deadline was %v", node.Index, got.took, timeout)

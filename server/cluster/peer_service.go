@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
@@ -63,9 +65,9 @@ func (s peerService) ProbeBandwidth(
 	return resp, nil
 }
 
-// GetHeldBlocks returns the parts of each block that this node holds, and their tier.
+// GetHeldBlocks returns the parts of each block that this node holds, and their tier, or the wait for them.
 func (s peerService) GetHeldBlocks(
-	_ context.Context,
+	ctx context.Context,
 	req *kvtierv1.GetHeldBlocksRequest,
 ) (*kvtierv1.GetHeldBlocksResponse, error) {
 	h := s.node.tier.Load()
@@ -81,7 +83,13 @@ func (s peerService) GetHeldBlocks(
 		return nil, err
 	}
 
-	held, tiers, err := h.StoredParts(paging.NamespaceID(req.GetNamespaceId()), hashes, paging.PartSet{})
+	ns := paging.NamespaceID(req.GetNamespaceId())
+	if dueIn := req.GetLoadDueIn(); dueIn != nil {
+		wait, err := h.ForecastPeerLoad(ctx, ns, hashes, time.Now().Add(dueIn.AsDuration()))
+		return &kvtierv1.GetHeldBlocksResponse{LoadWait: durationpb.New(wait)}, err
+	}
+
+	held, tiers, err := h.StoredParts(ns, hashes, paging.PartSet{})
 	if err != nil {
 		return nil, err
 	}

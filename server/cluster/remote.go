@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -156,6 +157,9 @@ func (n *Node) FetchRemote(
 	req.Generation = n.tier.Load().Generation(ns)
 	_, req.Terms.Limits = n.tier.Load().LimitsOf(ns)
 	req.Terms.IsCopy = req.Terms.Limits.MaxAgeSeconds != 0 && len(pages) > 0 && pages[0].IsCopy
+	if len(pages) > 0 && !pages[0].IsCopy {
+		req.Urgency = transport.Urgency{IsAwaited: true, Due: pages[0].Due}
+	}
 	reachability := reachabilityCache{n: n}
 
 	var inStore []paging.PartSet
@@ -202,6 +206,11 @@ func (StoreOnly) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool
 // AskToKeep implements tier.Peers.
 func (StoreOnly) AskToKeep(context.Context, tier.Offer) []paging.BlockHash { return nil }
 
+// Forecast implements tier.Peers.
+func (StoreOnly) Forecast(context.Context, paging.NamespaceID, []paging.BlockHash, time.Time) tier.PeerForecast {
+	return tier.PeerForecast{}
+}
+
 // FetchRemote implements tier.Peers.
 func (s StoreOnly) FetchRemote(
 	ctx context.Context,
@@ -212,6 +221,7 @@ func (s StoreOnly) FetchRemote(
 	sink, holders := &fetchSink{pages: pages, done: done}, []ids.NodeID{transport.StoreID}
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: sink}
 	for i, p := range pages {
+		req.Urgency.Due = p.Due
 		req.Pages[i] = transport.WantedPage{Hash: p.Hash, Part: p.Part, Bytes: uint32(len(p.Dst)), Holders: holders}
 	}
 	sink.fetch(ctx, s.Transport, &req)
@@ -246,6 +256,9 @@ func (s *fetchSink) Done(i int, r transport.Result) {
 		s.hints.recordPeerMiss(s.keys[i], pageErr.From)
 	}
 	s.pages[i].FromStore = r.Err == nil && r.From == transport.StoreID
+	if !s.pages[i].FromStore {
+		s.pages[i].From = tier.PeerID(r.From)
+	}
 	s.pages[i].LastUsed = r.LastUsed
 	s.done(i, r.Checksum, r.Err)
 }

@@ -51,6 +51,10 @@ func (s *pageSource) Open(_ context.Context, from ids.NodeID, r *transport.PageR
 			paging.ErrUnknownNamespace)
 	}
 
+	if r.Urgency.IsAwaited {
+		reader.SetAwaited(r.Urgency.Due)
+	}
+
 	p := &servedPages{peer: from, request: r, reader: reader}
 	n.checkStaleClaims(r, p)
 	return p, nil
@@ -144,6 +148,9 @@ func (p *servedPages) Load(indexes []int, done func(i int, data []byte, sum uint
 
 // Release implements transport.Pages.
 func (p *servedPages) Release(n int) { p.reader.Release(n) }
+
+// WasContended implements transport.Pages.
+func (p *servedPages) WasContended() bool { return p.reader.WasContended() }
 
 // Close implements transport.Pages.
 func (p *servedPages) Close() { p.reader.Close() }

@@ -2332,7 +2332,10 @@ type FetchRequest struct {
 	// The caller will release the lease and then ask for the rest, so the prefix may exceed RAM. The
 	// node loads a fraction of its RAM at a time, and reports misses only if it can return nothing
 	// within a timeout above 0. Needs mode PREFIX.
-	Windowed      bool `protobuf:"varint,15,opt,name=windowed,proto3" json:"windowed,omitempty"`
+	Windowed bool `protobuf:"varint,15,opt,name=windowed,proto3" json:"windowed,omitempty"`
+	// The load that the fetch belongs to. It then waits for that load's turn, and is not shortened
+	// before its timeout unless it has a prefill rate. Absent: it takes turns with the other reads.
+	Load          *Load `protobuf:"bytes,16,opt,name=load,proto3" json:"load,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2444,6 +2447,236 @@ func (x *FetchRequest) GetWindowed() bool {
 	return false
 }
 
+func (x *FetchRequest) GetLoad() *Load {
+	if x != nil {
+		return x.Load
+	}
+	return nil
+}
+
+// Load identifies the reads of one hit. All ranks send the same values, whether or not their node has
+// admitted the load. Release 0.4 ignores it.
+type Load struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random number other than 0. Each tenant has its own.
+	Id uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The request's arrival plus the hit's own prefill time, in Unix microseconds. Disks and links serve a
+	// tenant's earliest load first. It is not a deadline, and has no effect on other tenants.
+	DueUnixMicros int64 `protobuf:"varint,2,opt,name=due_unix_micros,json=dueUnixMicros,proto3" json:"due_unix_micros,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Load) Reset() {
+	*x = Load{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Load) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Load) ProtoMessage() {}
+
+func (x *Load) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Load.ProtoReflect.Descriptor instead.
+func (*Load) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *Load) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *Load) GetDueUnixMicros() int64 {
+	if x != nil {
+		return x.DueUnixMicros
+	}
+	return 0
+}
+
+// AdmitLoadRequest describes a hit that an engine could load or compute.
+type AdmitLoadRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Attachment, 16 bytes.
+	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
+	// Namespace id, 32 bytes.
+	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	// The hit's block hashes in chain order, 32 bytes each, at most 2^20.
+	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
+	// Part set that all ranks together will read. Empty: all parts of the layout.
+	Parts []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
+	// Chain position of the first block.
+	FirstBlock uint32 `protobuf:"varint,5,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
+	// Required. Several calls for one load add up, as for a hit that spans several namespaces.
+	Load *Load `protobuf:"bytes,6,opt,name=load,proto3" json:"load,omitempty"`
+	// The wait beyond which the engine prefers to compute the whole hit. The node deducts the share of
+	// the leading blocks that it admits in any case. 0: admit the load whatever the forecast.
+	MaxWait       *durationpb.Duration `protobuf:"bytes,7,opt,name=max_wait,json=maxWait,proto3" json:"max_wait,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AdmitLoadRequest) Reset() {
+	*x = AdmitLoadRequest{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdmitLoadRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdmitLoadRequest) ProtoMessage() {}
+
+func (x *AdmitLoadRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdmitLoadRequest.ProtoReflect.Descriptor instead.
+func (*AdmitLoadRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *AdmitLoadRequest) GetAttachment() []byte {
+	if x != nil {
+		return x.Attachment
+	}
+	return nil
+}
+
+func (x *AdmitLoadRequest) GetNamespaceId() []byte {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return nil
+}
+
+func (x *AdmitLoadRequest) GetBlockHashes() []byte {
+	if x != nil {
+		return x.BlockHashes
+	}
+	return nil
+}
+
+func (x *AdmitLoadRequest) GetParts() []uint64 {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *AdmitLoadRequest) GetFirstBlock() uint32 {
+	if x != nil {
+		return x.FirstBlock
+	}
+	return 0
+}
+
+func (x *AdmitLoadRequest) GetLoad() *Load {
+	if x != nil {
+		return x.Load
+	}
+	return nil
+}
+
+func (x *AdmitLoadRequest) GetMaxWait() *durationpb.Duration {
+	if x != nil {
+		return x.MaxWait
+	}
+	return nil
+}
+
+// AdmitLoadResponse is the decision on a load.
+type AdmitLoadResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The forecast exceeds max_wait, so the engine should compute the blocks after admitted_blocks.
+	Declined bool `protobuf:"varint,1,opt,name=declined,proto3" json:"declined,omitempty"`
+	// The usable prefix to load. If declined, it has only the leading blocks that are in memory or under a
+	// grant.
+	AdmittedBlocks uint32 `protobuf:"varint,2,opt,name=admitted_blocks,json=admittedBlocks,proto3" json:"admitted_blocks,omitempty"`
+	// The predicted wait for the whole hit. A source without a recent measurement counts as instant.
+	Forecast      *durationpb.Duration `protobuf:"bytes,3,opt,name=forecast,proto3" json:"forecast,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AdmitLoadResponse) Reset() {
+	*x = AdmitLoadResponse{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdmitLoadResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdmitLoadResponse) ProtoMessage() {}
+
+func (x *AdmitLoadResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdmitLoadResponse.ProtoReflect.Descriptor instead.
+func (*AdmitLoadResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *AdmitLoadResponse) GetDeclined() bool {
+	if x != nil {
+		return x.Declined
+	}
+	return false
+}
+
+func (x *AdmitLoadResponse) GetAdmittedBlocks() uint32 {
+	if x != nil {
+		return x.AdmittedBlocks
+	}
+	return 0
+}
+
+func (x *AdmitLoadResponse) GetForecast() *durationpb.Duration {
+	if x != nil {
+		return x.Forecast
+	}
+	return nil
+}
+
 // FetchResponse describes a lease.
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2472,7 +2705,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2484,7 +2717,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2497,7 +2730,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FetchResponse) GetLeaseId() uint64 {
@@ -2578,7 +2811,7 @@ type MissRange struct {
 
 func (x *MissRange) Reset() {
 	*x = MissRange{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2590,7 +2823,7 @@ func (x *MissRange) String() string {
 func (*MissRange) ProtoMessage() {}
 
 func (x *MissRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2603,7 +2836,7 @@ func (x *MissRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MissRange.ProtoReflect.Descriptor instead.
 func (*MissRange) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *MissRange) GetBlock() uint32 {
@@ -2642,7 +2875,7 @@ type ListSlotsRequest struct {
 
 func (x *ListSlotsRequest) Reset() {
 	*x = ListSlotsRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2654,7 +2887,7 @@ func (x *ListSlotsRequest) String() string {
 func (*ListSlotsRequest) ProtoMessage() {}
 
 func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2667,7 +2900,7 @@ func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSlotsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListSlotsRequest) GetAttachment() []byte {
@@ -2702,7 +2935,7 @@ type ListSlotsResponse struct {
 
 func (x *ListSlotsResponse) Reset() {
 	*x = ListSlotsResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2714,7 +2947,7 @@ func (x *ListSlotsResponse) String() string {
 func (*ListSlotsResponse) ProtoMessage() {}
 
 func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2727,7 +2960,7 @@ func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSlotsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListSlotsResponse) GetSlots() []byte {
@@ -2748,7 +2981,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2760,7 +2993,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2773,7 +3006,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReleaseRequest) GetLeaseIds() []uint64 {
@@ -2795,7 +3028,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2807,7 +3040,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2820,7 +3053,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReleaseResponse) GetLost() []uint64 {
@@ -2843,7 +3076,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2855,7 +3088,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2868,7 +3101,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RenewRequest) GetLeaseIds() []uint64 {
@@ -2896,7 +3129,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2908,7 +3141,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2921,7 +3154,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RenewResponse) GetUnknown() []uint64 {
@@ -2978,7 +3211,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2990,7 +3223,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3003,7 +3236,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ReserveRequest) GetAttachment() []byte {
@@ -3133,7 +3366,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3145,7 +3378,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3158,7 +3391,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ReserveResponse) GetReservation() []byte {
@@ -3230,7 +3463,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3242,7 +3475,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3255,7 +3488,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CommitRequest) GetAttachment() []byte {
@@ -3320,7 +3553,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3332,7 +3565,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3345,7 +3578,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CommitResponse) GetOutcomes() []byte {
@@ -3375,7 +3608,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3387,7 +3620,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3400,7 +3633,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AbortRequest) GetAttachment() []byte {
@@ -3426,7 +3659,7 @@ type AbortResponse struct {
 
 func (x *AbortResponse) Reset() {
 	*x = AbortResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3438,7 +3671,7 @@ func (x *AbortResponse) String() string {
 func (*AbortResponse) ProtoMessage() {}
 
 func (x *AbortResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3451,7 +3684,7 @@ func (x *AbortResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortResponse.ProtoReflect.Descriptor instead.
 func (*AbortResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
 }
 
 // PrefetchRequest is the request for Prefetch.
@@ -3473,14 +3706,16 @@ type PrefetchRequest struct {
 	// Time after which the pages are no longer wanted. 0: 30 s. At most 10 min.
 	Timeout *durationpb.Duration `protobuf:"bytes,7,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// Chain position of the first requested block.
-	FirstBlock    uint32 `protobuf:"varint,9,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
+	FirstBlock uint32 `protobuf:"varint,9,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
+	// The load that the pages are for. They are then read in its turn, whatever the priority.
+	Load          *Load `protobuf:"bytes,10,opt,name=load,proto3" json:"load,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PrefetchRequest) Reset() {
 	*x = PrefetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3492,7 +3727,7 @@ func (x *PrefetchRequest) String() string {
 func (*PrefetchRequest) ProtoMessage() {}
 
 func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3505,7 +3740,7 @@ func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchRequest.ProtoReflect.Descriptor instead.
 func (*PrefetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PrefetchRequest) GetAttachment() []byte {
@@ -3564,6 +3799,13 @@ func (x *PrefetchRequest) GetFirstBlock() uint32 {
 	return 0
 }
 
+func (x *PrefetchRequest) GetLoad() *Load {
+	if x != nil {
+		return x.Load
+	}
+	return nil
+}
+
 // PrefetchResponse is the response of Prefetch.
 type PrefetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3579,7 +3821,7 @@ type PrefetchResponse struct {
 
 func (x *PrefetchResponse) Reset() {
 	*x = PrefetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3591,7 +3833,7 @@ func (x *PrefetchResponse) String() string {
 func (*PrefetchResponse) ProtoMessage() {}
 
 func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3604,7 +3846,7 @@ func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchResponse.ProtoReflect.Descriptor instead.
 func (*PrefetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PrefetchResponse) GetTicket() uint64 {
@@ -3646,7 +3888,7 @@ type PrefetchProgress struct {
 
 func (x *PrefetchProgress) Reset() {
 	*x = PrefetchProgress{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3658,7 +3900,7 @@ func (x *PrefetchProgress) String() string {
 func (*PrefetchProgress) ProtoMessage() {}
 
 func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3671,7 +3913,7 @@ func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchProgress.ProtoReflect.Descriptor instead.
 func (*PrefetchProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PrefetchProgress) GetTicket() uint64 {
@@ -3708,14 +3950,17 @@ type CancelRequest struct {
 	// Attachment, 16 bytes.
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// The prefetch, as identified in PrefetchResponse. An unknown ticket is ignored.
-	Ticket        uint64 `protobuf:"varint,2,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	Ticket uint64 `protobuf:"varint,2,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	// The id of a load that has finished or is no longer wanted. Its fetches and prefetches on this node
+	// stop waiting, from all attachments, and so do those that arrive soon afterwards. 0: none.
+	LoadId        uint64 `protobuf:"fixed64,3,opt,name=load_id,json=loadId,proto3" json:"load_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3727,7 +3972,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3740,7 +3985,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CancelRequest) GetAttachment() []byte {
@@ -3757,6 +4002,13 @@ func (x *CancelRequest) GetTicket() uint64 {
 	return 0
 }
 
+func (x *CancelRequest) GetLoadId() uint64 {
+	if x != nil {
+		return x.LoadId
+	}
+	return 0
+}
+
 // CancelResponse is the response of Cancel.
 type CancelResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3766,7 +4018,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3778,7 +4030,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3791,7 +4043,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
 }
 
 // Retention is an eviction priority with an optional expiry.
@@ -3812,7 +4064,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3824,7 +4076,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3837,7 +4089,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Retention) GetPriority() uint32 {
@@ -3885,7 +4137,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3897,7 +4149,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3910,7 +4162,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RetainRequest) GetNamespaceId() []byte {
@@ -3952,7 +4204,7 @@ type RetainResponse struct {
 
 func (x *RetainResponse) Reset() {
 	*x = RetainResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3964,7 +4216,7 @@ func (x *RetainResponse) String() string {
 func (*RetainResponse) ProtoMessage() {}
 
 func (x *RetainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3977,7 +4229,7 @@ func (x *RetainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainResponse.ProtoReflect.Descriptor instead.
 func (*RetainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RetainResponse) GetOutcomes() []byte {
@@ -4002,7 +4254,7 @@ type DemoteRequest struct {
 
 func (x *DemoteRequest) Reset() {
 	*x = DemoteRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4014,7 +4266,7 @@ func (x *DemoteRequest) String() string {
 func (*DemoteRequest) ProtoMessage() {}
 
 func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4027,7 +4279,7 @@ func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteRequest.ProtoReflect.Descriptor instead.
 func (*DemoteRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DemoteRequest) GetNamespaceId() []byte {
@@ -4062,7 +4314,7 @@ type DemoteResponse struct {
 
 func (x *DemoteResponse) Reset() {
 	*x = DemoteResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4074,7 +4326,7 @@ func (x *DemoteResponse) String() string {
 func (*DemoteResponse) ProtoMessage() {}
 
 func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4087,7 +4339,7 @@ func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteResponse.ProtoReflect.Descriptor instead.
 func (*DemoteResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *DemoteResponse) GetOutcomes() []byte {
@@ -4110,7 +4362,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4122,7 +4374,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4135,7 +4387,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *DropRequest) GetNamespaceId() []byte {
@@ -4163,7 +4415,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4175,7 +4427,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4188,7 +4440,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DropResponse) GetOutcomes() []byte {
@@ -4222,7 +4474,7 @@ type GrantRequest struct {
 
 func (x *GrantRequest) Reset() {
 	*x = GrantRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4234,7 +4486,7 @@ func (x *GrantRequest) String() string {
 func (*GrantRequest) ProtoMessage() {}
 
 func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4247,7 +4499,7 @@ func (x *GrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
 func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *GrantRequest) GetNamespaceId() []byte {
@@ -4301,7 +4553,7 @@ type GrantResponse struct {
 
 func (x *GrantResponse) Reset() {
 	*x = GrantResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4313,7 +4565,7 @@ func (x *GrantResponse) String() string {
 func (*GrantResponse) ProtoMessage() {}
 
 func (x *GrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4326,7 +4578,7 @@ func (x *GrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantResponse.ProtoReflect.Descriptor instead.
 func (*GrantResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *GrantResponse) GetLifetime() *durationpb.Duration {
@@ -4377,7 +4629,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4389,7 +4641,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4402,7 +4654,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -4477,7 +4729,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4489,7 +4741,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4502,7 +4754,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -4567,7 +4819,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4579,7 +4831,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4592,7 +4844,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -4651,7 +4903,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4663,7 +4915,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4676,7 +4928,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -4737,7 +4989,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4749,7 +5001,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4762,7 +5014,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4837,7 +5089,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4849,7 +5101,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4862,7 +5114,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4946,7 +5198,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4958,7 +5210,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4971,7 +5223,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -5000,7 +5252,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5012,7 +5264,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5025,7 +5277,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -5078,7 +5330,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5090,7 +5342,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5103,7 +5355,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -5138,7 +5390,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5150,7 +5402,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5163,7 +5415,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -5323,7 +5575,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12\x1d\n" +
 	"\n" +
 	"engine_hit\x18\x04 \x01(\bR\tengineHit\x12\x1c\n" +
-	"\texclusive\x18\x05 \x01(\bR\texclusive\"\xcd\x03\n" +
+	"\texclusive\x18\x05 \x01(\bR\texclusive\"\xf2\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5337,7 +5589,26 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"firstBlock\x129\n" +
 	"\x19prefill_tokens_per_second\x18\r \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
 	"\tuncounted\x18\x0e \x01(\bR\tuncounted\x12\x1a\n" +
-	"\bwindowed\x18\x0f \x01(\bR\bwindowed\"\xc7\x02\n" +
+	"\bwindowed\x18\x0f \x01(\bR\bwindowed\x12#\n" +
+	"\x04load\x18\x10 \x01(\v2\x0f.kvtier.v1.LoadR\x04load\">\n" +
+	"\x04Load\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\x12&\n" +
+	"\x0fdue_unix_micros\x18\x02 \x01(\x03R\rdueUnixMicros\"\x8e\x02\n" +
+	"\x10AdmitLoadRequest\x12\x1e\n" +
+	"\n" +
+	"attachment\x18\x01 \x01(\fR\n" +
+	"attachment\x12!\n" +
+	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
+	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1f\n" +
+	"\vfirst_block\x18\x05 \x01(\rR\n" +
+	"firstBlock\x12#\n" +
+	"\x04load\x18\x06 \x01(\v2\x0f.kvtier.v1.LoadR\x04load\x124\n" +
+	"\bmax_wait\x18\a \x01(\v2\x19.google.protobuf.DurationR\amaxWait\"\x8f\x01\n" +
+	"\x11AdmitLoadResponse\x12\x1a\n" +
+	"\bdeclined\x18\x01 \x01(\bR\bdeclined\x12'\n" +
+	"\x0fadmitted_blocks\x18\x02 \x01(\rR\x0eadmittedBlocks\x125\n" +
+	"\bforecast\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bforecast\"\xc7\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12#\n" +
@@ -5420,7 +5691,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12 \n" +
 	"\vreservation\x18\x02 \x01(\fR\vreservation\"\x0f\n" +
-	"\rAbortResponse\"\xa8\x02\n" +
+	"\rAbortResponse\"\xcd\x02\n" +
 	"\x0fPrefetchRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5432,7 +5703,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\bpriority\x18\x06 \x01(\rR\bpriority\x123\n" +
 	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x1f\n" +
 	"\vfirst_block\x18\t \x01(\rR\n" +
-	"firstBlock\"z\n" +
+	"firstBlock\x12#\n" +
+	"\x04load\x18\n" +
+	" \x01(\v2\x0f.kvtier.v1.LoadR\x04load\"z\n" +
 	"\x10PrefetchResponse\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\x04R\x06ticket\x12'\n" +
 	"\x0fadmitted_blocks\x18\x02 \x01(\rR\x0eadmittedBlocks\x12%\n" +
@@ -5441,12 +5714,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x06ticket\x18\x01 \x01(\x04R\x06ticket\x12\x14\n" +
 	"\x05ready\x18\x02 \x01(\fR\x05ready\x12\x12\n" +
 	"\x04done\x18\x03 \x01(\bR\x04done\x12)\n" +
-	"\x06reason\x18\x04 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reason\"G\n" +
+	"\x06reason\x18\x04 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reason\"`\n" +
 	"\rCancelRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12\x16\n" +
-	"\x06ticket\x18\x02 \x01(\x04R\x06ticket\"\x10\n" +
+	"\x06ticket\x18\x02 \x01(\x04R\x06ticket\x12\x17\n" +
+	"\aload_id\x18\x03 \x01(\x06R\x06loadId\"\x10\n" +
 	"\x0eCancelResponse\"\x97\x01\n" +
 	"\tRetention\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\rR\bpriority\x12+\n" +
@@ -5590,12 +5864,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x14ITEM_OUTCOME_CLIPPED\x10\x02\x12\x19\n" +
 	"\x15ITEM_OUTCOME_DEFERRED\x10\x03\x12\x19\n" +
 	"\x15ITEM_OUTCOME_REJECTED\x10\x04\x12\x18\n" +
-	"\x14ITEM_OUTCOME_MISSING\x10\x052\x93\t\n" +
+	"\x14ITEM_OUTCOME_MISSING\x10\x052\xdb\t\n" +
 	"\fPagesService\x12A\n" +
 	"\x06Attach\x12\x18.kvtier.v1.AttachRequest\x1a\x19.kvtier.v1.AttachResponse(\x010\x01\x127\n" +
 	"\x04Ping\x12\x16.kvtier.v1.PingRequest\x1a\x17.kvtier.v1.PingResponse\x12^\n" +
 	"\x11RegisterNamespace\x12#.kvtier.v1.RegisterNamespaceRequest\x1a$.kvtier.v1.RegisterNamespaceResponse\x12=\n" +
 	"\x06Lookup\x12\x18.kvtier.v1.LookupRequest\x1a\x19.kvtier.v1.LookupResponse\x12F\n" +
+	"\tAdmitLoad\x12\x1b.kvtier.v1.AdmitLoadRequest\x1a\x1c.kvtier.v1.AdmitLoadResponse\x12F\n" +
 	"\tListSlots\x12\x1b.kvtier.v1.ListSlotsRequest\x1a\x1c.kvtier.v1.ListSlotsResponse\x12@\n" +
 	"\aReserve\x12\x19.kvtier.v1.ReserveRequest\x1a\x1a.kvtier.v1.ReserveResponse\x12=\n" +
 	"\x06Commit\x12\x18.kvtier.v1.CommitRequest\x1a\x19.kvtier.v1.CommitResponse\x12:\n" +
@@ -5624,7 +5899,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(CpuCopyCause)(0),                 // 0: kvtier.v1.CpuCopyCause
 	(ResumeData)(0),                   // 1: kvtier.v1.ResumeData
@@ -5655,158 +5930,168 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*LookupReports)(nil),             // 26: kvtier.v1.LookupReports
 	(*LookupReport)(nil),              // 27: kvtier.v1.LookupReport
 	(*FetchRequest)(nil),              // 28: kvtier.v1.FetchRequest
-	(*FetchResponse)(nil),             // 29: kvtier.v1.FetchResponse
-	(*MissRange)(nil),                 // 30: kvtier.v1.MissRange
-	(*ListSlotsRequest)(nil),          // 31: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 32: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 33: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 34: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 35: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 36: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 37: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 38: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 39: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 40: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 41: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 42: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 43: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 44: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 45: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 46: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 47: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 48: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 49: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 50: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 51: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 52: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 53: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 54: kvtier.v1.DropResponse
-	(*GrantRequest)(nil),              // 55: kvtier.v1.GrantRequest
-	(*GrantResponse)(nil),             // 56: kvtier.v1.GrantResponse
-	(*ReadPagesRequest)(nil),          // 57: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 58: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 59: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 60: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 61: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 62: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 63: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 64: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 65: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 66: kvtier.v1.RegisterRegionResponse
-	nil,                               // 67: kvtier.v1.Hello.SettingDigestsEntry
-	(*EngineInstance)(nil),            // 68: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 69: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 70: google.protobuf.Duration
-	(Tier)(0),                         // 71: kvtier.v1.Tier
-	(*Layout)(nil),                    // 72: kvtier.v1.Layout
-	(Reason)(0),                       // 73: kvtier.v1.Reason
+	(*Load)(nil),                      // 29: kvtier.v1.Load
+	(*AdmitLoadRequest)(nil),          // 30: kvtier.v1.AdmitLoadRequest
+	(*AdmitLoadResponse)(nil),         // 31: kvtier.v1.AdmitLoadResponse
+	(*FetchResponse)(nil),             // 32: kvtier.v1.FetchResponse
+	(*MissRange)(nil),                 // 33: kvtier.v1.MissRange
+	(*ListSlotsRequest)(nil),          // 34: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 35: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 36: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 37: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 38: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 39: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 40: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 41: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 42: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 43: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 44: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 45: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 46: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 47: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 48: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 49: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 50: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 51: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 52: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 53: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 54: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 55: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 56: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 57: kvtier.v1.DropResponse
+	(*GrantRequest)(nil),              // 58: kvtier.v1.GrantRequest
+	(*GrantResponse)(nil),             // 59: kvtier.v1.GrantResponse
+	(*ReadPagesRequest)(nil),          // 60: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 61: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 62: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 63: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 64: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 65: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 66: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 67: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 68: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 69: kvtier.v1.RegisterRegionResponse
+	nil,                               // 70: kvtier.v1.Hello.SettingDigestsEntry
+	(*EngineInstance)(nil),            // 71: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 72: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 73: google.protobuf.Duration
+	(Tier)(0),                         // 74: kvtier.v1.Tier
+	(*Layout)(nil),                    // 75: kvtier.v1.Layout
+	(Reason)(0),                       // 76: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	10, // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
 	28, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	33, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	35, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	36, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	38, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
 	17, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	41, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	44, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
 	26, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
 	7,  // 7: kvtier.v1.AttachRequest.private_hashes:type_name -> kvtier.v1.PrivateHashes
 	8,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
 	9,  // 9: kvtier.v1.AttachRequest.cpu_copies:type_name -> kvtier.v1.CpuCopies
 	0,  // 10: kvtier.v1.CpuCopies.cause:type_name -> kvtier.v1.CpuCopyCause
-	68, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	67, // 12: kvtier.v1.Hello.setting_digests:type_name -> kvtier.v1.Hello.SettingDigestsEntry
+	71, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	70, // 12: kvtier.v1.Hello.setting_digests:type_name -> kvtier.v1.Hello.SettingDigestsEntry
 	13, // 13: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	29, // 14: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	34, // 15: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	36, // 16: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	69, // 17: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	32, // 14: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	37, // 15: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	39, // 16: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	72, // 17: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
 	16, // 18: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	45, // 19: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	48, // 19: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
 	18, // 20: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	42, // 21: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	45, // 21: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
 	14, // 22: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
 	15, // 23: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	70, // 24: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	71, // 25: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	70, // 26: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	72, // 27: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	73, // 24: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	74, // 25: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	73, // 26: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	75, // 27: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
 	2,  // 28: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
 	24, // 29: kvtier.v1.LookupRequest.prompt:type_name -> kvtier.v1.Prompt
 	1,  // 30: kvtier.v1.Prompt.resume_data:type_name -> kvtier.v1.ResumeData
 	27, // 31: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
 	23, // 32: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
 	2,  // 33: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	71, // 34: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	70, // 35: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	70, // 36: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	30, // 37: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	70, // 38: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	73, // 39: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	70, // 40: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	70, // 41: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	70, // 42: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	70, // 43: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	48, // 44: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	11, // 45: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	37, // 46: kvtier.v1.CommitRequest.next:type_name -> kvtier.v1.ReserveRequest
-	38, // 47: kvtier.v1.CommitResponse.next:type_name -> kvtier.v1.ReserveResponse
-	71, // 48: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	70, // 49: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	73, // 50: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	70, // 51: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	48, // 52: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	4,  // 53: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
-	71, // 54: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	70, // 55: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
-	70, // 56: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
-	2,  // 57: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	70, // 58: kvtier.v1.ReadPagesRequest.timeout:type_name -> google.protobuf.Duration
-	59, // 59: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	60, // 60: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	30, // 61: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	62, // 62: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	60, // 63: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	48, // 64: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	65, // 65: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	6,  // 66: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	19, // 67: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	21, // 68: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	23, // 69: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	31, // 70: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	37, // 71: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	39, // 72: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	41, // 73: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	43, // 74: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	46, // 75: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	49, // 76: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	51, // 77: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	53, // 78: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	55, // 79: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
-	57, // 80: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	61, // 81: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	64, // 82: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	12, // 83: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	20, // 84: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	22, // 85: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	25, // 86: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	32, // 87: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	38, // 88: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	40, // 89: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	42, // 90: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	44, // 91: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	47, // 92: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	50, // 93: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	52, // 94: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	54, // 95: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	56, // 96: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
-	58, // 97: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	63, // 98: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	66, // 99: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	83, // [83:100] is the sub-list for method output_type
-	66, // [66:83] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	74, // 34: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	73, // 35: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	73, // 36: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	29, // 37: kvtier.v1.FetchRequest.load:type_name -> kvtier.v1.Load
+	29, // 38: kvtier.v1.AdmitLoadRequest.load:type_name -> kvtier.v1.Load
+	73, // 39: kvtier.v1.AdmitLoadRequest.max_wait:type_name -> google.protobuf.Duration
+	73, // 40: kvtier.v1.AdmitLoadResponse.forecast:type_name -> google.protobuf.Duration
+	33, // 41: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	73, // 42: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	76, // 43: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	73, // 44: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	73, // 45: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	73, // 46: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	73, // 47: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	51, // 48: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	11, // 49: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	40, // 50: kvtier.v1.CommitRequest.next:type_name -> kvtier.v1.ReserveRequest
+	41, // 51: kvtier.v1.CommitResponse.next:type_name -> kvtier.v1.ReserveResponse
+	74, // 52: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	73, // 53: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	29, // 54: kvtier.v1.PrefetchRequest.load:type_name -> kvtier.v1.Load
+	76, // 55: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	73, // 56: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	51, // 57: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	4,  // 58: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
+	74, // 59: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	73, // 60: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
+	73, // 61: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
+	2,  // 62: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	73, // 63: kvtier.v1.ReadPagesRequest.timeout:type_name -> google.protobuf.Duration
+	62, // 64: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	63, // 65: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	33, // 66: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	65, // 67: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	63, // 68: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	51, // 69: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	68, // 70: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	6,  // 71: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	19, // 72: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	21, // 73: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	23, // 74: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	30, // 75: kvtier.v1.PagesService.AdmitLoad:input_type -> kvtier.v1.AdmitLoadRequest
+	34, // 76: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	40, // 77: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	42, // 78: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	44, // 79: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	46, // 80: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	49, // 81: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	52, // 82: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	54, // 83: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	56, // 84: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	58, // 85: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
+	60, // 86: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	64, // 87: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	67, // 88: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	12, // 89: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	20, // 90: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	22, // 91: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	25, // 92: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	31, // 93: kvtier.v1.PagesService.AdmitLoad:output_type -> kvtier.v1.AdmitLoadResponse
+	35, // 94: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	41, // 95: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	43, // 96: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	45, // 97: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	47, // 98: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	50, // 99: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	53, // 100: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	55, // 101: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	57, // 102: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	59, // 103: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
+	61, // 104: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	66, // 105: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	69, // 106: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	89, // [89:107] is the sub-list for method output_type
+	71, // [71:89] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5839,23 +6124,23 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Abort)(nil),
 		(*AttachResponse_Purged)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[31].OneofWrappers = []any{}
-	file_kvtier_v1_pages_proto_msgTypes[52].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[34].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[55].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[55].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[58].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[56].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[59].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   62,
+			NumMessages:   65,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -36,6 +36,7 @@ const (
 	PagesService_Ping_FullMethodName              = "/kvtier.v1.PagesService/Ping"
 	PagesService_RegisterNamespace_FullMethodName = "/kvtier.v1.PagesService/RegisterNamespace"
 	PagesService_Lookup_FullMethodName            = "/kvtier.v1.PagesService/Lookup"
+	PagesService_AdmitLoad_FullMethodName         = "/kvtier.v1.PagesService/AdmitLoad"
 	PagesService_ListSlots_FullMethodName         = "/kvtier.v1.PagesService/ListSlots"
 	PagesService_Reserve_FullMethodName           = "/kvtier.v1.PagesService/Reserve"
 	PagesService_Commit_FullMethodName            = "/kvtier.v1.PagesService/Commit"
@@ -67,6 +68,10 @@ type PagesServiceClient interface {
 	RegisterNamespace(ctx context.Context, in *RegisterNamespaceRequest, opts ...grpc.CallOption) (*RegisterNamespaceResponse, error)
 	// Lookup returns the usable prefix of a chain and each block's tier. It pins nothing.
 	Lookup(ctx context.Context, in *LookupRequest, opts ...grpc.CallOption) (*LookupResponse, error)
+	// AdmitLoad decides whether a hit on disks, peers or the object store is worth waiting for. Later
+	// decisions count an admitted load's unread bytes, until Cancel or the end of the attachment.
+	// Release 0.4 does not have this call.
+	AdmitLoad(ctx context.Context, in *AdmitLoadRequest, opts ...grpc.CallOption) (*AdmitLoadResponse, error)
 	// ListSlots returns the slots of a lease that did not fit in the response that granted it.
 	ListSlots(ctx context.Context, in *ListSlotsRequest, opts ...grpc.CallOption) (*ListSlotsResponse, error)
 	// Reserve allocates staging and cache slots for a leading run of blocks, so that Commit cannot
@@ -79,7 +84,7 @@ type PagesServiceClient interface {
 	// Prefetch starts loading pages and immediately returns a ticket, the number that identifies the
 	// prefetch. Progress is reported on the attachment stream.
 	Prefetch(ctx context.Context, in *PrefetchRequest, opts ...grpc.CallOption) (*PrefetchResponse, error)
-	// Cancel stops a prefetch. Idempotent.
+	// Cancel stops a prefetch or ends a load. Idempotent.
 	Cancel(ctx context.Context, in *CancelRequest, opts ...grpc.CallOption) (*CancelResponse, error)
 	// Retain sets retention priority and time to live of blocks.
 	Retain(ctx context.Context, in *RetainRequest, opts ...grpc.CallOption) (*RetainResponse, error)
@@ -145,6 +150,16 @@ func (c *pagesServiceClient) Lookup(ctx context.Context, in *LookupRequest, opts
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(LookupResponse)
 	err := c.cc.Invoke(ctx, PagesService_Lookup_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *pagesServiceClient) AdmitLoad(ctx context.Context, in *AdmitLoadRequest, opts ...grpc.CallOption) (*AdmitLoadResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AdmitLoadResponse)
+	err := c.cc.Invoke(ctx, PagesService_AdmitLoad_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -309,6 +324,10 @@ type PagesServiceServer interface {
 	RegisterNamespace(context.Context, *RegisterNamespaceRequest) (*RegisterNamespaceResponse, error)
 	// Lookup returns the usable prefix of a chain and each block's tier. It pins nothing.
 	Lookup(context.Context, *LookupRequest) (*LookupResponse, error)
+	// AdmitLoad decides whether a hit on disks, peers or the object store is worth waiting for. Later
+	// decisions count an admitted load's unread bytes, until Cancel or the end of the attachment.
+	// Release 0.4 does not have this call.
+	AdmitLoad(context.Context, *AdmitLoadRequest) (*AdmitLoadResponse, error)
 	// ListSlots returns the slots of a lease that did not fit in the response that granted it.
 	ListSlots(context.Context, *ListSlotsRequest) (*ListSlotsResponse, error)
 	// Reserve allocates staging and cache slots for a leading run of blocks, so that Commit cannot
@@ -321,7 +340,7 @@ type PagesServiceServer interface {
 	// Prefetch starts loading pages and immediately returns a ticket, the number that identifies the
 	// prefetch. Progress is reported on the attachment stream.
 	Prefetch(context.Context, *PrefetchRequest) (*PrefetchResponse, error)
-	// Cancel stops a prefetch. Idempotent.
+	// Cancel stops a prefetch or ends a load. Idempotent.
 	Cancel(context.Context, *CancelRequest) (*CancelResponse, error)
 	// Retain sets retention priority and time to live of blocks.
 	Retain(context.Context, *RetainRequest) (*RetainResponse, error)
@@ -361,6 +380,9 @@ func (UnimplementedPagesServiceServer) RegisterNamespace(context.Context, *Regis
 }
 func (UnimplementedPagesServiceServer) Lookup(context.Context, *LookupRequest) (*LookupResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Lookup not implemented")
+}
+func (UnimplementedPagesServiceServer) AdmitLoad(context.Context, *AdmitLoadRequest) (*AdmitLoadResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AdmitLoad not implemented")
 }
 func (UnimplementedPagesServiceServer) ListSlots(context.Context, *ListSlotsRequest) (*ListSlotsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSlots not implemented")
@@ -479,6 +501,24 @@ func _PagesService_Lookup_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PagesServiceServer).Lookup(ctx, req.(*LookupRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PagesService_AdmitLoad_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AdmitLoadRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PagesServiceServer).AdmitLoad(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PagesService_AdmitLoad_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PagesServiceServer).AdmitLoad(ctx, req.(*AdmitLoadRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -717,6 +757,10 @@ var PagesService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Lookup",
 			Handler:    _PagesService_Lookup_Handler,
+		},
+		{
+			MethodName: "AdmitLoad",
+			Handler:    _PagesService_AdmitLoad_Handler,
 		},
 		{
 			MethodName: "ListSlots",

@@ -505,7 +505,10 @@ type GetHeldBlocksRequest struct {
 	// Namespace ID, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block hashes, 32 bytes each, at most 8,192.
-	BlockHashes   []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
+	// Instead of the parts, report how long a load of the blocks would wait. It is due after this time, which may
+	// be negative; see Load. Release 0.4 ignores this field.
+	LoadDueIn     *durationpb.Duration `protobuf:"bytes,3,opt,name=load_due_in,json=loadDueIn,proto3" json:"load_due_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -554,13 +557,22 @@ func (x *GetHeldBlocksRequest) GetBlockHashes() []byte {
 	return nil
 }
 
+func (x *GetHeldBlocksRequest) GetLoadDueIn() *durationpb.Duration {
+	if x != nil {
+		return x.LoadDueIn
+	}
+	return nil
+}
+
 // GetHeldBlocksResponse is the response of PeerService.GetHeldBlocks.
 type GetHeldBlocksResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Part set held, per block. Every set has the same number of words.
 	Parts []uint64 `protobuf:"varint,1,rep,packed,name=parts,proto3" json:"parts,omitempty"`
 	// Slowest tier that holds those parts, per block.
-	Tiers         []Tier `protobuf:"varint,2,rep,packed,name=tiers,proto3,enum=kvtier.v1.Tier" json:"tiers,omitempty"`
+	Tiers []Tier `protobuf:"varint,2,rep,packed,name=tiers,proto3,enum=kvtier.v1.Tier" json:"tiers,omitempty"`
+	// With load_due_in: the time until the receiver's disks would have read the blocks.
+	LoadWait      *durationpb.Duration `protobuf:"bytes,3,opt,name=load_wait,json=loadWait,proto3" json:"load_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -605,6 +617,13 @@ func (x *GetHeldBlocksResponse) GetParts() []uint64 {
 func (x *GetHeldBlocksResponse) GetTiers() []Tier {
 	if x != nil {
 		return x.Tiers
+	}
+	return nil
+}
+
+func (x *GetHeldBlocksResponse) GetLoadWait() *durationpb.Duration {
+	if x != nil {
+		return x.LoadWait
 	}
 	return nil
 }
@@ -3855,13 +3874,15 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\vStateDigest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x12\n" +
-	"\x04hash\x18\x03 \x01(\fR\x04hash\"\\\n" +
+	"\x04hash\x18\x03 \x01(\fR\x04hash\"\x97\x01\n" +
 	"\x14GetHeldBlocksRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"T\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x129\n" +
+	"\vload_due_in\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\tloadDueIn\"\x8c\x01\n" +
 	"\x15GetHeldBlocksResponse\x12\x14\n" +
 	"\x05parts\x18\x01 \x03(\x04R\x05parts\x12%\n" +
-	"\x05tiers\x18\x02 \x03(\x0e2\x0f.kvtier.v1.TierR\x05tiers\"\x94\x01\n" +
+	"\x05tiers\x18\x02 \x03(\x0e2\x0f.kvtier.v1.TierR\x05tiers\x126\n" +
+	"\tload_wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bloadWait\"\x94\x01\n" +
 	"\x16GetMissingPartsRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x14\n" +
@@ -4207,16 +4228,16 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*TraceCall)(nil),                  // 57: kvtier.v1.TraceCall
 	nil,                                // 58: kvtier.v1.EngineNamespaces.SettingDigestsEntry
 	nil,                                // 59: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	(Tier)(0),                          // 60: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 61: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 62: kvtier.v1.SessionRecord
-	(*LeftBlocks)(nil),                 // 63: kvtier.v1.LeftBlocks
-	(*EngineInstance)(nil),             // 64: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 65: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 66: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 67: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 68: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 69: google.protobuf.Duration
+	(*durationpb.Duration)(nil),        // 60: google.protobuf.Duration
+	(Tier)(0),                          // 61: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 62: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 63: kvtier.v1.SessionRecord
+	(*LeftBlocks)(nil),                 // 64: kvtier.v1.LeftBlocks
+	(*EngineInstance)(nil),             // 65: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 66: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 67: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 68: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 69: kvtier.v1.NodePurgeStatus
 	(*NamespaceSelector)(nil),          // 70: kvtier.v1.NamespaceSelector
 	(*TraceRequest)(nil),               // 71: kvtier.v1.TraceRequest
 	(*GetSessionRequest)(nil),          // 72: kvtier.v1.GetSessionRequest
@@ -4244,111 +4265,113 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	6,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	60, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	60, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	60, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	0,  // 4: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
-	16, // 5: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
-	14, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
-	16, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
-	16, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	61, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	62, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	43, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	45, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	44, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	46, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	46, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	63, // 16: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
-	64, // 17: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	40, // 18: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
-	58, // 19: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
-	65, // 20: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	66, // 21: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	60, // 22: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	67, // 23: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	68, // 24: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	69, // 25: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	59, // 26: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	70, // 27: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	69, // 28: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
-	69, // 29: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
-	71, // 30: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
-	1,  // 31: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 32: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	7,  // 33: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	9,  // 34: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	11, // 35: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	13, // 36: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	17, // 37: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	53, // 38: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
-	19, // 39: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	21, // 40: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	23, // 41: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	25, // 42: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	27, // 43: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	72, // 44: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	73, // 45: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	49, // 46: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	74, // 47: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	75, // 48: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	29, // 49: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	30, // 50: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	32, // 51: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	34, // 52: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	76, // 53: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	35, // 54: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	77, // 55: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	78, // 56: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	38, // 57: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	79, // 58: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	55, // 59: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
-	47, // 60: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	51, // 61: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	80, // 62: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	81, // 63: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	36, // 64: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	41, // 65: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 66: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 67: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	8,  // 68: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	10, // 69: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	12, // 70: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	15, // 71: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	18, // 72: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	54, // 73: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
-	20, // 74: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	22, // 75: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	24, // 76: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	26, // 77: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	28, // 78: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	82, // 79: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	83, // 80: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	50, // 81: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	84, // 82: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	85, // 83: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	66, // 84: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	31, // 85: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	33, // 86: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	86, // 87: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	87, // 88: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	88, // 89: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	89, // 90: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	90, // 91: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	39, // 92: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	91, // 93: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	56, // 94: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
-	48, // 95: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	52, // 96: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	92, // 97: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	93, // 98: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	37, // 99: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	42, // 100: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	66, // [66:101] is the sub-list for method output_type
-	31, // [31:66] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	60, // 1: kvtier.v1.GetHeldBlocksRequest.load_due_in:type_name -> google.protobuf.Duration
+	61, // 2: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	60, // 3: kvtier.v1.GetHeldBlocksResponse.load_wait:type_name -> google.protobuf.Duration
+	61, // 4: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	61, // 5: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	0,  // 6: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
+	16, // 7: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
+	14, // 8: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
+	16, // 9: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
+	16, // 10: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	62, // 11: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	63, // 12: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	43, // 13: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	45, // 14: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	44, // 15: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	46, // 16: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	46, // 17: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	64, // 18: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
+	65, // 19: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	40, // 20: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
+	58, // 21: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
+	66, // 22: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	67, // 23: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	61, // 24: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	68, // 25: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	69, // 26: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	60, // 27: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	59, // 28: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	70, // 29: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	60, // 30: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
+	60, // 31: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
+	71, // 32: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
+	1,  // 33: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 34: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	7,  // 35: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	9,  // 36: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	11, // 37: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	13, // 38: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	17, // 39: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	53, // 40: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
+	19, // 41: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	21, // 42: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	23, // 43: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	25, // 44: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	27, // 45: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	72, // 46: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	73, // 47: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	49, // 48: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	74, // 49: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	75, // 50: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	29, // 51: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	30, // 52: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	32, // 53: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	34, // 54: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	76, // 55: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	35, // 56: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	77, // 57: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	78, // 58: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	38, // 59: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	79, // 60: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	55, // 61: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
+	47, // 62: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	51, // 63: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	80, // 64: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	81, // 65: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	36, // 66: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	41, // 67: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 68: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 69: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	8,  // 70: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	10, // 71: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	12, // 72: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	15, // 73: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	18, // 74: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	54, // 75: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
+	20, // 76: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	22, // 77: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	24, // 78: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	26, // 79: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	28, // 80: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	82, // 81: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	83, // 82: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	50, // 83: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	84, // 84: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	85, // 85: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	67, // 86: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	31, // 87: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	33, // 88: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	86, // 89: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	87, // 90: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	88, // 91: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	89, // 92: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	90, // 93: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	39, // 94: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	91, // 95: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	56, // 96: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
+	48, // 97: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	52, // 98: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	92, // 99: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	93, // 100: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	37, // 101: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	42, // 102: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	68, // [68:103] is the sub-list for method output_type
+	33, // [33:68] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }

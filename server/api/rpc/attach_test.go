@@ -67,6 +67,11 @@ func (slowPeers) AskToKeep(context.Context, tier.Offer) []paging.BlockHash { ret
 
 func (slowPeers) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
+// Forecast implements tier.Peers.
+func (slowPeers) Forecast(context.Context, paging.NamespaceID, []paging.BlockHash, time.Time) tier.PeerForecast {
+	return tier.PeerForecast{}
+}
+
 func (p slowPeers) FetchRemote(
 	ctx context.Context,
 	_ paging.NamespaceID,

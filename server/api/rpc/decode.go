@@ -334,6 +334,9 @@ func (d *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) 
 	r.SkipHitStats = m.GetUncounted()
 	r.Windowed = m.GetWindowed()
 	r.FirstBlock = int(m.GetFirstBlock())
+	if r.Load, err = decodeLoad(m.GetLoad()); err != nil {
+		return err
+	}
 	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
 		return err
 	}
@@ -384,4 +387,15 @@ func decodePrefillRate(rate float64) (float64, error) {
 		return 0, invalid("prefill rate is %v tokens per second, want at least 1, or 0 if unknown", rate)
 	}
 	return rate, nil
+}
+
+// decodeLoad returns the zero Load if m is absent.
+func decodeLoad(m *kvtierv1.Load) (tier.Load, error) {
+	if m == nil {
+		return tier.Load{}, nil
+	}
+	if m.GetId() == 0 || m.GetDueUnixMicros() <= 0 {
+		return tier.Load{}, invalid("a load needs an id other than 0 and a positive due time")
+	}
+	return tier.Load{ID: m.GetId(), Due: time.UnixMicro(m.GetDueUnixMicros())}, nil
 }

@@ -3,6 +3,7 @@ package rpc
 import (
 	"cmp"
 	"context"
+	"math"
 	"sync"
 	"time"
 
@@ -234,6 +235,42 @@ func (p *pagesService) recordFoundPrompt(caller auth.Caller, m *kvtierv1.LookupR
 	return nil
 }
 
+// AdmitLoad decides whether an engine should load a hit or compute it.
+func (p *pagesService) AdmitLoad(
+	ctx context.Context,
+	m *kvtierv1.AdmitLoadRequest,
+) (*kvtierv1.AdmitLoadResponse, error) {
+	dec := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(dec)
+
+	maxWait, err := decodeDuration("max_wait", m.GetMaxWait(), 0, math.MaxInt64)
+	if err != nil {
+		return nil, err
+	}
+
+	req := tier.FetchRequest{FirstBlock: int(m.GetFirstBlock())}
+	if req.Load, err = decodeLoad(m.GetLoad()); err != nil {
+		return nil, err
+	}
+	if req.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
+		return nil, err
+	}
+	if req.Namespace, req.Hashes, err = dec.decodeChain(m); err != nil {
+		return nil, err
+	}
+
+	// No fetch could wait for longer.
+	admission, err := callFrom(ctx).attachment.AdmitLoad(ctx, req, min(maxWait, maxFetchTimeout))
+	if err != nil {
+		return nil, err
+	}
+	return &kvtierv1.AdmitLoadResponse{
+		Declined:       admission.Declined,
+		AdmittedBlocks: uint32(admission.Blocks),
+		Forecast:       durationpb.New(admission.Forecast),
+	}, nil
+}
+
 // ListSlots returns the page locations of a lease, starting at a given row (block).
 func (p *pagesService) ListSlots(
 	ctx context.Context,
@@ -386,6 +423,9 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 		Deadline:   time.Now().Add(timeout),
 	}
 
+	if req.Load, err = decodeLoad(m.GetLoad()); err != nil {
+		return nil, err
+	}
 	if req.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return nil, err
 	}
@@ -395,10 +435,13 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 	return att.Prefetch(req) //nolint:contextcheck // the prefetch outlives this call
 }
 
-// Cancel stops a prefetch.
+// Cancel stops a prefetch or ends a load.
 func (p *pagesService) Cancel(ctx context.Context, m *kvtierv1.CancelRequest) (*kvtierv1.CancelResponse, error) {
 	att := callFrom(ctx).attachment
 	att.CancelPrefetch(m.GetTicket())
+	if id := m.GetLoadId(); id != 0 {
+		att.EndLoad(id)
+	}
 	return &kvtierv1.CancelResponse{}, nil
 }
 

@@ -32,6 +32,7 @@ var rules = map[string]rule{
 	"/kvtier.v1.PagesService/Attach":            {permission: auth.UsePages, pool: attachPool},
 	"/kvtier.v1.PagesService/RegisterNamespace": {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/Lookup":            {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/AdmitLoad":         {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/ListSlots":         {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/Ping":              {permission: auth.UsePages, pool: pingPool},
 	"/kvtier.v1.PagesService/Reserve":           {permission: auth.UsePages},

@@ -71,6 +71,7 @@ const budgetReleaseBytes = maxBatchBytes / 4
 
 func newBatch(c *fetchCall, q *sourceQueue) *pageBatch {
 	req := &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation, Terms: c.req.Terms}
+	req.Urgency = c.req.Urgency
 	return &pageBatch{call: c, queue: q, req: req}
 }
 
@@ -103,7 +104,7 @@ func (b *pageBatch) finish(p *batchPage) bool {
 // releaseBudget returns the accumulated bytes of finished pages to the in-flight budgets.
 func (b *pageBatch) releaseBudget() {
 	if b.unreleasedBytes > 0 {
-		b.queue.source.releaseBudget(b.unreleasedBytes)
+		b.queue.source.releaseBudget(b.call.user, b.unreleasedBytes)
 		b.unreleasedBytes = 0
 	}
 }

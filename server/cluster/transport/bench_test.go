@@ -49,6 +49,7 @@ func (p *arenaPages) Page(i int) Content {
 	return Content{Bytes: p.source.mem[n*p.source.pageBytes:][:length], Checksum: p.source.checksums[n]}
 }
 func (p *arenaPages) Load([]int, func(int, []byte, uint64, error)) {}
+func (p *arenaPages) WasContended() bool                           { return false }
 func (p *arenaPages) Release(int)                                  {}
 func (p *arenaPages) Close()                                       {}
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 )
 
 // budget limits how many bytes are in use at once. The transport has budgets for the bytes that it
@@ -14,24 +15,35 @@ import (
 // starve a large one. Unlike x/sync/semaphore, it lets a caller join the queue without blocking
 // (see enqueue). A connection's writer relies on that to keep sending while a new request waits.
 //
+// If its requests name their users, it is divided equally among the waiting tenants. A load passes its turn to the
+// earliest load of the same tenant, as on a disk.
+//
 // It is safe for concurrent use.
 type budget struct {
 	limit int64
 
 	mu      sync.Mutex
-	used    int64     // bytes acquired and not yet released
-	waiting []*waiter // oldest first
+	used    int64            // bytes acquired and not yet released
+	usedBy  map[string]int64 // the same by tenant, without zeros
+	waiting []*waiter        // in the order of their turns
+}
+
+// budgetUser says who acquires bytes. The zero value is a tenant of its own.
+type budgetUser struct {
+	tenant string
+	due    time.Time // as in Urgency
 }
 
 // waiter is a queued request for bytes. Once it is granted, the caller holds the bytes and must
 // return them with release or cancelWaiter.
 type waiter struct {
+	user    budgetUser
 	bytes   int64
 	granted chan struct{}   // closed once granted
 	notify  chan<- struct{} // optional; signalled without blocking once granted
 }
 
-func newBudget(limit int64) *budget { return &budget{limit: limit} }
+func newBudget(limit int64) *budget { return &budget{limit: limit, usedBy: map[string]int64{}} }
 
 // capToLimit returns how many bytes to acquire for an n-byte request: n, or the whole budget if n is
 // larger. An oversized request therefore runs alone instead of waiting forever. The caller must
@@ -40,10 +52,15 @@ func (b *budget) capToLimit(n int64) int64 { return min(n, b.limit) }
 
 // acquire blocks until n bytes are available or ctx ends. n must not exceed the limit.
 func (b *budget) acquire(ctx context.Context, n int64) error {
-	if b.tryAcquire(n) {
+	return b.acquireFor(ctx, budgetUser{}, n)
+}
+
+// acquireFor is like acquire. The caller must return the bytes with releaseFor.
+func (b *budget) acquireFor(ctx context.Context, user budgetUser, n int64) error {
+	w := b.enqueueFor(user, n, nil)
+	if w.isGranted() {
 		return nil
 	}
-	w := b.enqueue(n, nil)
 	select {
 	case <-w.granted:
 		return nil
@@ -60,14 +77,18 @@ func (b *budget) tryAcquire(n int64) bool {
 	if len(b.waiting) > 0 || b.used+n > b.limit {
 		return false
 	}
-	b.used += n
+	b.chargeLocked(budgetUser{}, n)
 	return true
 }
 
 // enqueue queues a request for n bytes and returns without blocking. n must not exceed the limit.
 // If notify is not nil, it is signalled when the request is granted.
 func (b *budget) enqueue(n int64, notify chan<- struct{}) *waiter {
-	w := &waiter{bytes: n, granted: make(chan struct{}), notify: notify}
+	return b.enqueueFor(budgetUser{}, n, notify)
+}
+
+func (b *budget) enqueueFor(user budgetUser, n int64, notify chan<- struct{}) *waiter {
+	w := &waiter{user: user, bytes: n, granted: make(chan struct{}), notify: notify}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.waiting = append(b.waiting, w)
@@ -90,7 +111,7 @@ func (b *budget) cancelWaiter(w *waiter) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if w.isGranted() {
-		b.used -= w.bytes
+		b.chargeLocked(w.user, -w.bytes)
 	} else {
 		b.waiting = slices.DeleteFunc(b.waiting, func(other *waiter) bool { return other == w })
 	}
@@ -98,25 +119,67 @@ func (b *budget) cancelWaiter(w *waiter) {
 }
 
 // release returns n bytes to the budget.
-func (b *budget) release(n int64) {
+func (b *budget) release(n int64) { b.releaseFor(budgetUser{}, n) }
+
+// releaseFor returns bytes that acquireFor has granted.
+func (b *budget) releaseFor(user budgetUser, n int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.used -= n
+	b.chargeLocked(user, -n)
 	b.grantLocked()
+}
+
+// chargeLocked records that a user holds n more bytes. n may be negative.
+func (b *budget) chargeLocked(user budgetUser, n int64) {
+	b.used += n
+	b.usedBy[user.tenant] += n
+	if b.usedBy[user.tenant] == 0 {
+		delete(b.usedBy, user.tenant)
+	}
 }
 
 // grantLocked grants queued requests in order, and stops at the first one that does not fit.
 func (b *budget) grantLocked() {
-	for len(b.waiting) > 0 && b.used+b.waiting[0].bytes <= b.limit {
-		w := b.waiting[0]
-		b.used += w.bytes
+	for len(b.waiting) > 0 && b.used < b.limit {
+		turn, next := b.nextLocked()
+		w := b.waiting[next]
+		if b.used+w.bytes > b.limit {
+			return
+		}
+
+		// A load that has passed its turn takes the other's place in the queue.
+		b.waiting[next] = b.waiting[turn]
+		b.waiting = slices.Delete(b.waiting, turn, turn+1)
+
+		b.chargeLocked(w.user, w.bytes)
 		close(w.granted)
 		if w.notify != nil {
 			wake(w.notify)
 		}
-		b.waiting[0] = nil
-		b.waiting = b.waiting[1:]
 	}
+}
+
+// nextLocked returns the indexes of the waiter whose turn it is, and of the one that uses that turn.
+func (b *budget) nextLocked() (turn, next int) {
+	// Tenants get equal bytes in use rather than equal turns. Otherwise, requests that wait at their source would in
+	// time hold the whole budget.
+	tenant := b.waiting[0].user.tenant
+	for i, w := range b.waiting {
+		if w.user.tenant != tenant && b.usedBy[w.user.tenant] < b.usedBy[tenant] {
+			turn, tenant = i, w.user.tenant
+		}
+	}
+
+	next = turn
+	if b.waiting[turn].user.due.IsZero() {
+		return turn, next
+	}
+	for i, w := range b.waiting {
+		if w.user.tenant == tenant && !w.user.due.IsZero() && w.user.due.Before(b.waiting[next].user.due) {
+			next = i
+		}
+	}
+	return turn, next
 }
 
 // inUse returns the number of bytes acquired.

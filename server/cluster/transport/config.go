@@ -41,8 +41,9 @@ type Config struct {
 
 // Fixed limits.
 const (
-	maxOpenRequests   = 64              // open requests per bulk connection
-	maxServeTime      = 2 * time.Minute // per request
+	maxOpenRequests   = 64               // open requests per bulk connection
+	maxServeTime      = 2 * time.Minute  // per request
+	maxLoadTime       = 10 * time.Minute // per Fetch of a load
 	maxPeers          = 256
 	maxProbes         = 4 // concurrent reconnection attempts
 	peerIdleTimeout   = 5 * time.Minute

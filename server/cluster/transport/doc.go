@@ -50,6 +50,9 @@
 // most ServeBytes of RAM. It hands all of a request's pages on disk to the Source at once, which reads them
 // in batches and bounds their buffers.
 //
+// The waiting tenants share the bytes in flight equally, and each tenant's earliest load goes first (budget.go). The
+// source ranks a request's reads from disk by the same key (urgency.go).
+//
 // All I/O has a deadline. A link that stays silent for StallTimeout while it has open requests is
 // skipped until a probe succeeds, and a source with no working link is unhealthy. A fetch moves
 // overdue pages to another source, and a peer that is far slower than the others is reported as

@@ -120,6 +120,7 @@ func (d *download) send(b *pageBatch, timeout time.Duration) bool {
 	}
 	h := header{kind: frameRequest, request: b.id}
 	b.req.Terms.putIn(&h)
+	b.req.Urgency.putIn(&h, b.sentAt)
 	if b.allowsRDMA {
 		h.flags = requestAllowsRDMA
 	}
@@ -475,6 +476,9 @@ func (d *download) handleEndFrame(h *header) error {
 		return fmt.Errorf("request ended with %d pages not answered: %w", unanswered, paging.ErrInvalid)
 	}
 
+	if h.offset&endWasContended != 0 {
+		d.remote.excuseSlowness()
+	}
 	d.recordSpeed(b, int64(h.value))
 
 	// Requests are pipelined. For the throughput estimate, exclude time spent on the previous one.

@@ -28,6 +28,7 @@ type FetchRequest struct {
 	Pages      []WantedPage // at most paging.MaxCallPages; borrowed until return
 	Sink       Sink
 	Terms      Terms
+	Urgency    Urgency
 }
 
 // validate returns paging.ErrInvalid if the request is malformed.
@@ -53,6 +54,7 @@ func (r *FetchRequest) validate() error {
 //
 // Each page is requested from the source expected to deliver it soonest, with failover to the
 // others if that source fails or is overdue. Outstanding pages fail as soon as ctx ends, or after two minutes.
+// A load may wait for its turn for ten.
 //
 // Fetch itself fails only with paging.ErrInvalid or paging.ErrClosed, before using the sink.
 func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
@@ -67,7 +69,11 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 	}
 	defer t.running.Done()
 
-	ctx, cancel := context.WithTimeout(ctx, maxServeTime)
+	timeout := maxServeTime
+	if !r.Urgency.Due.IsZero() {
+		timeout = maxLoadTime
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	// Assigning a page only queues it. The workers and the connections' readers do the rest.
@@ -123,6 +129,7 @@ type fetchCall struct {
 	t       *Transport
 	ctx     context.Context
 	req     *FetchRequest
+	user    budgetUser
 	done    chan struct{}  // closed once every result is delivered
 	workers sync.WaitGroup // one per source with queued pages
 
@@ -172,6 +179,8 @@ type sourceQueue struct {
 
 func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
 	c := &fetchCall{t: t, ctx: ctx, req: r, done: make(chan struct{})}
+	tenant := ids.KeyOfBlock(paging.BlockID{Namespace: r.Namespace}).Tenant()
+	c.user = budgetUser{tenant: string(tenant[:]), due: r.Urgency.Due}
 	c.mu.pages = make([]callPage, len(r.Pages))
 	c.mu.queues = map[ids.NodeID]*sourceQueue{}
 	c.mu.batches = map[*pageBatch]struct{}{}
@@ -548,7 +557,7 @@ func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
 
 	// The batch was not sent: the call, the queue or the connection has just ended.
 	b.stream.unreserve(b)
-	source.releaseBudget(b.cost())
+	source.releaseBudget(c.user, b.cost())
 	c.removeBatch(b)
 
 	// Prefer the same source on a new connection, because one broken connection does not mean that
@@ -571,11 +580,11 @@ func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
 	// Take the peer's budget first, so that a batch waiting for a slow peer uses none of the budget
 	// that all peers share.
 	if cost > 0 {
-		if err := source.inflight.acquire(b.queue.ctx, cost); err != nil {
+		if err := source.inflight.acquireFor(b.queue.ctx, c.user, cost); err != nil {
 			return err
 		}
-		if err := c.t.inflight.acquire(b.queue.ctx, cost); err != nil {
-			source.inflight.release(cost)
+		if err := c.t.inflight.acquireFor(b.queue.ctx, c.user, cost); err != nil {
+			source.inflight.releaseFor(c.user, cost)
 			return err
 		}
 	}
@@ -583,7 +592,7 @@ func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
 	source.markUsed()
 	var err error
 	if b.stream, err = source.carrier.reserve(b.queue.ctx, b); err != nil {
-		source.releaseBudget(cost)
+		source.releaseBudget(c.user, cost)
 	}
 	return err
 }

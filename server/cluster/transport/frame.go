@@ -23,12 +23,12 @@ type frameKind uint8
 // Bulk frames. The fetching node sends requests, cancellations, releases, offers and receipts; the source
 // sends the rest.
 const (
-	frameRequest frameKind = 1 // payload: PageRequest; flags: requestAllowsRDMA or 0; see also Terms
+	frameRequest frameKind = 1 // payload: PageRequest; flags: requestAllowsRDMA or 0; see also Terms, Urgency
 	frameCancel  frameKind = 2 // cancels a request
 	framePage    frameKind = 3 // payload: a page fragment; value: the whole page's checksum
 	frameMissing frameKind = 4 // payload: unavailable pages with reasons
 	// frameEnd ends a request. flags is the reason for unanswered pages, index is 1 if the source
-	// wants a frameRelease, and value is the source's backlog in bytes.
+	// wants a frameRelease, offset is endWasContended or 0, and value is the source's backlog in bytes.
 	frameEnd       frameKind = 5
 	frameHeartbeat frameKind = 6 // the source is still working
 	frameRelease   frameKind = 7 // answers frameEnd: the request's pages are no longer being read
@@ -48,6 +48,7 @@ const (
 const (
 	requestAllowsRDMA = 1
 	answerFailed      = 1
+	endWasContended   = 1 // see Pages.WasContended
 )
 
 // Control frames.

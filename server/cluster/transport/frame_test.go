@@ -386,8 +386,8 @@ func FuzzStreams(f *testing.F) {
 		}
 
 		// Acquire what reserveCapacity would for the two 64-byte pages, and then read the response.
-		_ = remoteNode.inflight.acquire(t.Context(), 128)
-		_ = local.inflight.acquire(t.Context(), 128)
+		_ = remoteNode.inflight.acquireFor(t.Context(), call.user, 128)
+		_ = local.inflight.acquireFor(t.Context(), call.user, 128)
 		_ = downloader.permits.acquire(t.Context(), 1)
 		downloader.send(batch, time.Second)
 		downloader.run()

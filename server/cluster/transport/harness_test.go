@@ -596,3 +596,6 @@ func mustFetch(t *testing.T, n *node, sink *testSink) {
 func issueTLS(ca *peertest.Authority, name string, configure func(*x509.Certificate)) *peer.TLS {
 	return &peer.TLS{Certificate: ca.Issue(name, configure), Roots: ca.Roots}
 }
+
+// WasContended implements Pages.
+func (*fakePages) WasContended() bool { return false }

@@ -30,6 +30,8 @@ type remote struct {
 	sample    *PageRequest // what a probe requests; nil until the peer has delivered pages
 	sampledAt time.Time
 
+	excusedUntil time.Time // likewise guarded; requests that start earlier are not judged
+
 	mu struct {
 		sync.Mutex
 		rtt          time.Duration
@@ -94,10 +96,10 @@ func (p *remote) isUnused(now time.Time) bool {
 }
 
 // releaseBudget returns bytes to the per-peer and global budgets.
-func (p *remote) releaseBudget(bytes int64) {
+func (p *remote) releaseBudget(user budgetUser, bytes int64) {
 	if bytes > 0 {
-		p.inflight.release(bytes)
-		p.t.inflight.release(bytes)
+		p.inflight.releaseFor(user, bytes)
+		p.t.inflight.releaseFor(user, bytes)
 	}
 }
 

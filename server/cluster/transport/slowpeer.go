@@ -17,6 +17,8 @@ const (
 	overdueCheckInterval = 100 * time.Millisecond
 	// speedProbeTimeout limits a probe, which repeats an earlier request.
 	speedProbeTimeout = 500 * time.Millisecond
+	// excuseTime covers the requests that follow a contended one, since only their ends say whether they were too.
+	excuseTime = time.Second
 )
 
 // Degraded reports whether a peer is so much slower than the others that its pages should count as
@@ -38,13 +40,23 @@ func (d *download) recordSpeed(b *pageBatch, backlog int64) {
 
 	p.t.speedMu.Lock()
 	defer p.t.speedMu.Unlock()
-	p.speed.Finish(read)
+	if read.Start.After(p.excusedUntil) {
+		p.speed.Finish(read)
+	}
 
 	// Keep a recent large request for probes. It says the most about the peer's throughput.
 	isBetter := p.sample == nil || 2*b.req.bytes >= p.sample.bytes || read.End.Sub(p.sampledAt) > time.Minute
 	if read.Bytes > 0 && isBetter {
 		p.sample, p.sampledAt = b.req, read.End
 	}
+}
+
+// excuseSlowness keeps the present requests out of the verdict on a peer whose disks have a queue. The peer
+// would otherwise be degraded, which would fail the very loads that have waited for their turn.
+func (p *remote) excuseSlowness() {
+	p.t.speedMu.Lock()
+	defer p.t.speedMu.Unlock()
+	p.excusedUntil = time.Now().Add(excuseTime)
 }
 
 // load returns speed.Read.Load for a request. A peer that is busy with other nodes gives this one only

@@ -136,8 +136,7 @@ func (s *StoreCarrier) split(b *pageBatch) (parts []*pageBatch) {
 
 // reserve implements carrier. Tenants share the requests equally.
 func (s *StoreCarrier) reserve(ctx context.Context, b *pageBatch) (stream, error) {
-	tenant := ids.KeyOfBlock(paging.BlockID{Namespace: b.req.Namespace}).Tenant()
-	release, err := s.requests.Acquire(ctx, string(tenant[:]))
+	release, err := s.requests.Acquire(ctx, b.call.user.tenant)
 	if err != nil {
 		return nil, err
 	}

@@ -164,6 +164,7 @@ func (u *upload) readRequests() error {
 			return err
 		}
 		req.Terms = termsIn(&h)
+		req.Urgency = urgencyIn(&h, time.Now())
 		if err := u.enqueue(
 			&servedRequest{id: h.request, req: req, allowsRDMA: h.flags == requestAllowsRDMA},
 		); err != nil {
@@ -479,6 +480,9 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 // the backlog.
 func (u *upload) addEndFrame(s *servedRequest) {
 	end := header{kind: frameEnd, flags: uint8(s.endReason), request: s.id}
+	if s.pages != nil && s.pages.WasContended() {
+		end.offset = endWasContended
+	}
 	u.mu.Lock()
 
 	// Spliced and granted pages must stay pinned until the peer has read them. Ask for an acknowledgement.

@@ -385,7 +385,7 @@ class LookupReport(_message.Message):
     def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ..., engine_hit: bool = ..., exclusive: bool = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "first_block", "prefill_tokens_per_second", "uncounted", "windowed")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "first_block", "prefill_tokens_per_second", "uncounted", "windowed", "load")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -397,6 +397,7 @@ class FetchRequest(_message.Message):
     PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     WINDOWED_FIELD_NUMBER: _ClassVar[int]
+    LOAD_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
@@ -408,7 +409,44 @@ class FetchRequest(_message.Message):
     prefill_tokens_per_second: float
     uncounted: bool
     windowed: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ..., windowed: bool = ...) -> None: ...
+    load: Load
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ..., windowed: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ...) -> None: ...
+
+class Load(_message.Message):
+    __slots__ = ("id", "due_unix_micros")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    DUE_UNIX_MICROS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    due_unix_micros: int
+    def __init__(self, id: _Optional[int] = ..., due_unix_micros: _Optional[int] = ...) -> None: ...
+
+class AdmitLoadRequest(_message.Message):
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "parts", "first_block", "load", "max_wait")
+    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
+    PARTS_FIELD_NUMBER: _ClassVar[int]
+    FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
+    LOAD_FIELD_NUMBER: _ClassVar[int]
+    MAX_WAIT_FIELD_NUMBER: _ClassVar[int]
+    attachment: bytes
+    namespace_id: bytes
+    block_hashes: bytes
+    parts: _containers.RepeatedScalarFieldContainer[int]
+    first_block: int
+    load: Load
+    max_wait: _duration_pb2.Duration
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., first_block: _Optional[int] = ..., load: _Optional[_Union[Load, _Mapping]] = ..., max_wait: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class AdmitLoadResponse(_message.Message):
+    __slots__ = ("declined", "admitted_blocks", "forecast")
+    DECLINED_FIELD_NUMBER: _ClassVar[int]
+    ADMITTED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    FORECAST_FIELD_NUMBER: _ClassVar[int]
+    declined: bool
+    admitted_blocks: int
+    forecast: _duration_pb2.Duration
+    def __init__(self, declined: bool = ..., admitted_blocks: _Optional[int] = ..., forecast: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "lease_ttl", "parts", "remaining_rows")
@@ -573,7 +611,7 @@ class AbortResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class PrefetchRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "parts", "tier", "priority", "timeout", "first_block")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "parts", "tier", "priority", "timeout", "first_block", "load")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -582,6 +620,7 @@ class PrefetchRequest(_message.Message):
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
+    LOAD_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
@@ -590,7 +629,8 @@ class PrefetchRequest(_message.Message):
     priority: int
     timeout: _duration_pb2.Duration
     first_block: int
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., priority: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., first_block: _Optional[int] = ...) -> None: ...
+    load: Load
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., priority: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., first_block: _Optional[int] = ..., load: _Optional[_Union[Load, _Mapping]] = ...) -> None: ...
 
 class PrefetchResponse(_message.Message):
     __slots__ = ("ticket", "admitted_blocks", "refused_blocks")
@@ -615,12 +655,14 @@ class PrefetchProgress(_message.Message):
     def __init__(self, ticket: _Optional[int] = ..., ready: _Optional[bytes] = ..., done: bool = ..., reason: _Optional[_Union[_types_pb2.Reason, str]] = ...) -> None: ...
 
 class CancelRequest(_message.Message):
-    __slots__ = ("attachment", "ticket")
+    __slots__ = ("attachment", "ticket", "load_id")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
+    LOAD_ID_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     ticket: int
-    def __init__(self, attachment: _Optional[bytes] = ..., ticket: _Optional[int] = ...) -> None: ...
+    load_id: int
+    def __init__(self, attachment: _Optional[bytes] = ..., ticket: _Optional[int] = ..., load_id: _Optional[int] = ...) -> None: ...
 
 class CancelResponse(_message.Message):
     __slots__ = ()

@@ -55,6 +55,11 @@ class PagesServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.LookupRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.LookupResponse.FromString,
                 _registered_method=True)
+        self.AdmitLoad = channel.unary_unary(
+                '/kvtier.v1.PagesService/AdmitLoad',
+                request_serializer=kvtier_dot_v1_dot_pages__pb2.AdmitLoadRequest.SerializeToString,
+                response_deserializer=kvtier_dot_v1_dot_pages__pb2.AdmitLoadResponse.FromString,
+                _registered_method=True)
         self.ListSlots = channel.unary_unary(
                 '/kvtier.v1.PagesService/ListSlots',
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.ListSlotsRequest.SerializeToString,
@@ -156,6 +161,15 @@ class PagesServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AdmitLoad(self, request, context):
+        """AdmitLoad decides whether a hit on disks, peers or the object store is worth waiting for. Later
+        decisions count an admitted load's unread bytes, until Cancel or the end of the attachment.
+        Release 0.4 does not have this call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListSlots(self, request, context):
         """ListSlots returns the slots of a lease that did not fit in the response that granted it.
         """
@@ -194,7 +208,7 @@ class PagesServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Cancel stops a prefetch. Idempotent.
+        """Cancel stops a prefetch or ends a load. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -274,6 +288,11 @@ def add_PagesServiceServicer_to_server(servicer, server):
                     servicer.Lookup,
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.LookupRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.LookupResponse.SerializeToString,
+            ),
+            'AdmitLoad': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdmitLoad,
+                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.AdmitLoadRequest.FromString,
+                    response_serializer=kvtier_dot_v1_dot_pages__pb2.AdmitLoadResponse.SerializeToString,
             ),
             'ListSlots': grpc.unary_unary_rpc_method_handler(
                     servicer.ListSlots,
@@ -450,6 +469,33 @@ class PagesService(object):
             '/kvtier.v1.PagesService/Lookup',
             kvtier_dot_v1_dot_pages__pb2.LookupRequest.SerializeToString,
             kvtier_dot_v1_dot_pages__pb2.LookupResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AdmitLoad(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtier.v1.PagesService/AdmitLoad',
+            kvtier_dot_v1_dot_pages__pb2.AdmitLoadRequest.SerializeToString,
+            kvtier_dot_v1_dot_pages__pb2.AdmitLoadResponse.FromString,
             options,
             channel_credentials,
             insecure,

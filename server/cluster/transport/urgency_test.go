@@ -1,0 +1,59 @@
+package transport
+
+import (
+	"slices"
+	"testing"
+	"time"
+)
+
+func TestUrgencySurvivesClockSkew(t *testing.T) {
+	sent := time.Now()
+	received := sent.Add(-time.Minute)
+	for dueIn, want := range map[time.Duration]time.Duration{
+		0: 0, time.Second: time.Second, -time.Second: -time.Second, 1e18: maxDueIn, -1e18: -maxDueIn,
+	} {
+		var h header
+		Urgency{IsAwaited: true, Due: sent.Add(dueIn)}.putIn(&h, sent)
+		if got := urgencyIn(&h, received); !got.IsAwaited || got.Due.Sub(received) != want || termsIn(&h) != (Terms{}) {
+			t.Errorf("due in %v: got %+v and %+v", dueIn, got, termsIn(&h))
+		}
+	}
+}
+
+// grantOrder queues one byte for each user at a full budget, frees it byte by byte, and returns the users' indexes in
+// the order of their grants.
+func grantOrder(users ...budgetUser) (order []int) {
+	b := newBudget(int64(len(users)))
+	b.tryAcquire(b.limit)
+	var waiters []*waiter
+	for _, user := range users {
+		waiters = append(waiters, b.enqueueFor(user, 1, nil))
+	}
+
+	for range users {
+		b.release(1)
+		for i, w := range waiters {
+			if w.isGranted() && !slices.Contains(order, i) {
+				order = append(order, i)
+			}
+		}
+	}
+	return order
+}
+
+func TestBudgetOrdersLoadsOnlyWithinATenant(t *testing.T) {
+	load := func(tenant string, due int64) budgetUser { return budgetUser{tenant, time.Unix(due, 0)} }
+	for name, c := range map[string]struct{ got, want []int }{
+		"earliest first": {grantOrder(load("a", 3), load("a", 2), load("a", 1)), []int{2, 1, 0}},
+		"a fetch without a load keeps its turn": {
+			grantOrder(load("a", 3), budgetUser{tenant: "a"}, load("a", 2), load("a", 1)), []int{3, 1, 2, 0},
+		},
+		"tenants get equal bytes": {
+			grantOrder(load("a", 1), load("a", 2), load("a", 3), load("b", 9), load("b", 8)), []int{0, 4, 1, 3, 2},
+		},
+	} {
+		if !slices.Equal(c.got, c.want) {
+			t.Errorf("%s: got %v, want %v", name, c.got, c.want)
+		}
+	}
+}

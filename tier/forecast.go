@@ -1,0 +1,327 @@
+package tier
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// This file decides whether an engine should load a hit or compute it. The engine says how long it is willing to
+// wait. The node forecasts the wait, because only the node sees the loads of all engines.
+//
+// Sources work in parallel, so the forecast is that of the slowest one. Each must deliver the hit's own bytes after
+// those of the tenant's loads that are due earlier, at the tenant's readRate. Whatever is unknown counts as no
+// wait, because a needless prefill costs GPU time, which is scarcer than bandwidth.
+
+const (
+	// A forecast divides a hit into this many spans, to find out what it shares with other loads.
+	forecastSpans = 32
+
+	// noisyWait is a forecast that a pause of the node or of a peer could explain.
+	noisyWait = time.Second
+
+	// maxForecast keeps a rate near zero from overflowing a Duration.
+	maxForecast = 24 * time.Hour
+)
+
+// Admission is the decision on a load.
+type Admission struct {
+	Declined bool          // the engine should compute the blocks after Blocks
+	Blocks   int           // the usable prefix to load
+	Forecast time.Duration // the predicted wait for the whole hit
+}
+
+// AdmitLoad decides whether a hit would arrive within maxWait, or admits it regardless if that is 0. It always admits
+// the leading blocks that are in memory or have a grant. Later forecasts count the admitted bytes until they have
+// been read, or until EndLoad or RemoveEngine.
+//
+// It uses the request's Namespace, Hashes, FirstBlock, Parts, Engine and Load. It pins nothing, and waits only for
+// Peers.Forecast. It returns the errors of Lookup.
+func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait time.Duration) (Admission, error) {
+	if req.Load.ID == 0 {
+		return Admission{}, fmt.Errorf("a load needs an id other than 0: %w", paging.ErrInvalid)
+	}
+
+	f := h.newFetch(req)
+	defer h.recycleFetch(f)
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if err := f.beginLocked(); err != nil {
+		return Admission{}, err
+	}
+
+	reads := f.planReadsLocked(ctx)
+	certainRows := f.planLocked(max(reads.firstRow, f.grantedRowsLocked(f.plannedRows)))
+	if h.lifecycle.closed { // the lock may have been released
+		return Admission{}, paging.ErrClosed
+	}
+
+	admission := f.decideLocked(reads, certainRows, maxWait)
+	if admission.Declined {
+		h.metrics.DeclinedLoads++
+	} else {
+		h.metrics.AdmittedLoads++
+	}
+	f.expectLoadLocked(admission.Blocks, admission.Forecast)
+	return admission, nil
+}
+
+// decideLocked admits the planned rows, or only the first certainRows. It does not release the lock, so each
+// decision in a burst counts the ones before it.
+func (f *fetch) decideLocked(reads *readPlan, certainRows int, maxWait time.Duration) Admission {
+	loads, now := &f.ns.tenant.loads, time.Now()
+	ahead := f.bytesAheadLocked(reads)
+	slowest, wait := f.longestWaitLocked(reads, ahead, f.plannedRows)
+	admission := Admission{Blocks: f.plannedRows, Forecast: wait}
+
+	// The certain rows are loaded either way, so compare only the rest.
+	if maxWait > 0 && certainRows < f.plannedRows {
+		_, certainWait := f.longestWaitLocked(reads, ahead, certainRows)
+		restShare := float64(f.plannedRows-certainRows) / float64(f.plannedRows)
+		limit := max(time.Duration(float64(maxWait)*restShare), min(maxWait, noisyWait))
+		admission.Declined = wait-certainWait > limit
+	}
+
+	if admission.Declined {
+		admission.Blocks = certainRows
+		rows := reads.rows[slowest]
+		f.remeasureLocked(slowest, rows, reads.bytes[slowest]/int64(len(rows)))
+	}
+	loads.admit(&f.req, f.sampleChain(reads, admission.Blocks), reads.ownBytes(admission.Blocks), now)
+	return admission
+}
+
+// ForecastPeerLoad predicts when this node's disks would have read blocks for a peer's load that is due at the given
+// time. Meanwhile, eviction avoids those blocks. It returns the errors of Lookup.
+func (h *Hierarchy) ForecastPeerLoad(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	due time.Time,
+) (time.Duration, error) {
+	f := h.newFetch(FetchRequest{Namespace: ns, Hashes: hashes, Mode: ModeSet, Load: Load{Due: due}})
+	defer h.recycleFetch(f)
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if err := f.validateLocked(); err != nil {
+		return 0, err
+	}
+
+	f.plannedRows = len(hashes)
+	reads := f.planReadsLocked(ctx)
+	_, wait := f.longestWaitLocked(reads, f.bytesAheadLocked(reads), f.plannedRows)
+	f.expectLoadLocked(f.plannedRows, wait)
+	return wait, nil
+}
+
+// readPlan says what a load must read from each source.
+type readPlan struct {
+	firstRow int // the first that is not in memory
+	spanRows int
+	spans    [forecastSpans]readSpan
+
+	bytes     bytesBySource            // of all spans
+	rows      map[readSource][]int32   // in ascending order
+	peerWaits map[PeerID]time.Duration // what each peer expects for its disks
+}
+
+// readSpan is the reads of consecutive rows.
+type readSpan struct {
+	bytes    bytesBySource
+	isShared bool // an earlier load reads these rows too
+}
+
+func (p *readPlan) add(row int, from readSource, bytes int64) {
+	span := &p.spans[row/p.spanRows]
+	if span.bytes == nil {
+		span.bytes = bytesBySource{}
+	}
+	span.bytes[from] += bytes
+	p.bytes[from] += bytes
+	p.firstRow = min(p.firstRow, row)
+
+	if rows := p.rows[from]; len(rows) == 0 || rows[len(rows)-1] != int32(row) {
+		p.rows[from] = append(rows, int32(row))
+	}
+}
+
+// ownBytes returns what the first rows add to the queue of each source that they need, in whole spans.
+func (p *readPlan) ownBytes(rows int) bytesBySource {
+	own := bytesBySource{}
+	if rows <= p.firstRow {
+		return own
+	}
+
+	for _, span := range p.spans[:1+(rows-1)/p.spanRows] {
+		for from, bytes := range span.bytes {
+			if span.isShared {
+				bytes = 0 // but the load still waits for the source
+			}
+			own[from] += bytes
+		}
+	}
+	return own
+}
+
+// planReadsLocked finds the source of each planned page that is not in memory. It releases the lock.
+func (f *fetch) planReadsLocked(ctx context.Context) *readPlan {
+	c := f.h.catalog
+	plan := &readPlan{
+		firstRow: f.plannedRows,
+		spanRows: max(1, (f.plannedRows+forecastSpans-1)/forecastSpans),
+		bytes:    bytesBySource{},
+		rows:     map[readSource][]int32{},
+	}
+
+	var remote []remoteRow
+	for i := range f.plannedRows {
+		f.h.mu.maybeYield((2 + 2*f.parts.Len()) * lookupCost)
+		wanted := f.wantedPartsLocked(i)
+		if f.req.Mode == ModeSet { // a peer gives no positions, so assume that it wants every stored page
+			wanted = f.availablePartsLocked(i)
+		}
+
+		b, remoteBytes := f.blockLocked(i), int64(0)
+		for _, part := range f.slowPartsLocked(i, wanted).All() {
+			switch bytes := int64(f.ns.pageBytes[part]); {
+			case b != nil && c.servedFromDisks(b).Has(part):
+				d := c.disks.diskOf(c.disk.ref(b, part))
+				plan.add(i, readSource{disk: f.h.scheduler.disks[d.num]}, bytes)
+			case f.storeParts != nil && f.storeParts[i].Has(part):
+				plan.add(i, objectStore, bytes)
+			case f.peerParts != nil:
+				remoteBytes += bytes
+			}
+		}
+		if remoteBytes > 0 {
+			remote = append(remote, remoteRow{i, remoteBytes})
+		}
+	}
+
+	if len(remote) > 0 {
+		f.h.mu.Unlock()
+		f.planRemoteReads(ctx, plan, remote)
+		f.h.mu.Lock()
+	}
+	return plan
+}
+
+// remoteRow is a row with pages that only peers have.
+type remoteRow struct {
+	row   int
+	bytes int64
+}
+
+// planRemoteReads adds rows to the plan, together with the forecasts of the peers that hold them.
+func (f *fetch) planRemoteReads(ctx context.Context, plan *readPlan, remote []remoteRow) {
+	hashes := make([]paging.BlockHash, len(remote))
+	for i, r := range remote {
+		hashes[i] = f.req.Hashes[r.row]
+	}
+
+	forecast := f.h.cfg.Peers.Forecast(ctx, f.req.Namespace, hashes, f.req.Load.Due)
+	plan.peerWaits = forecast.Waits
+	for i, peer := range forecast.Holders {
+		if peer != (PeerID{}) {
+			plan.add(remote[i].row, readSource{peer: peer}, remote[i].bytes)
+		}
+	}
+}
+
+// chainSample describes the blocks of a load in constant space. A hash depends on all earlier blocks, so two loads
+// with the same hash at one position share the blocks before it.
+type chainSample struct {
+	namespace paging.NamespaceID
+	first     int                // chain position of the load's first block
+	spanRows  int                // as in readPlan
+	hashes    []paging.BlockHash // the first of each span
+}
+
+func (f *fetch) sampleChain(reads *readPlan, rows int) chainSample {
+	sample := chainSample{namespace: f.req.Namespace, first: f.req.FirstBlock, spanRows: reads.spanRows}
+	for row := 0; row < rows; row += reads.spanRows {
+		sample.hashes = append(sample.hashes, f.req.Hashes[row])
+	}
+	return sample
+}
+
+// markShared marks the spans of reads that another load covers. A page is read once, however many engines want it.
+func (f *fetch) markShared(reads *readPlan, other *chainSample) {
+	if other.namespace != f.req.Namespace {
+		return
+	}
+
+	firstRow, endRow := other.first-f.req.FirstBlock, 0
+	for i := range other.hashes {
+		row := firstRow + i*other.spanRows
+		if row < 0 {
+			continue
+		}
+		if row >= f.plannedRows || f.req.Hashes[row] != other.hashes[i] {
+			break
+		}
+		endRow = row + 1
+	}
+
+	for row := 0; row < endRow; row += reads.spanRows {
+		if row >= firstRow {
+			reads.spans[row/reads.spanRows].isShared = true
+		}
+	}
+}
+
+// bytesAheadLocked returns what the sources will read for the tenant before the fetch's load is complete, apart from
+// that load's own bytes. It marks the spans of reads that are among them.
+func (f *fetch) bytesAheadLocked(reads *readPlan) bytesBySource {
+	ahead := bytesBySource{}
+	for _, load := range f.ns.tenant.loads.admitted {
+		if !load.due.After(f.req.Load.Due) {
+			ahead.add(load.unread)
+			f.markShared(reads, &load.chain)
+		}
+	}
+
+	// A fetch without a load, such as that of an older client, takes turns with each rank.
+	for _, l := range f.h.scheduler.disks {
+		from := readSource{disk: l}
+		for _, q := range l.waiting {
+			isEngines := q.flow.tenant == f.ns.tenant && q.flow.priority == demandPriority && q.flow.peer == ""
+			if isEngines && q.flow.load.ID == 0 {
+				ahead[from] += min(q.queuedBytes, reads.bytes[from]/int64(f.parts.Len()))
+			}
+		}
+	}
+	return ahead
+}
+
+// longestWaitLocked returns the source that would be the last to deliver its share of the first rows, and when.
+func (f *fetch) longestWaitLocked(
+	reads *readPlan,
+	ahead bytesBySource,
+	rows int,
+) (slowest readSource, longest time.Duration) {
+	now := time.Now()
+	for from, own := range reads.ownBytes(rows) {
+		bytes := ahead[from] + own
+
+		var wait time.Duration
+		if from == objectStore {
+			latency, transfer := f.h.cfg.Store.Estimate(len(reads.rows[from]), bytes)
+			wait = latency + transfer
+		} else if rate := f.ns.tenant.loads.rates[from].bytesPerSecond(now); rate > 0 {
+			seconds := min(float64(bytes)/rate, maxForecast.Seconds())
+			wait = time.Duration(seconds * float64(time.Second))
+		}
+
+		// The rate from a peer includes past waits for its disks, so adding the present one would count it twice.
+		wait = max(wait, reads.peerWaits[from.peer])
+		if wait > longest {
+			slowest, longest = from, wait
+		}
+	}
+	return slowest, longest
+}

@@ -1,0 +1,356 @@
+package tier_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/storage"
+)
+
+// These tests cover the admission and the order of loads, in fake time. A hit has hitBlocks blocks on two ranks, and
+// the disk delivers one hit per second.
+const (
+	hitBlocks    = 32
+	hitRanks     = 2
+	hitPageBytes = 32 * kib
+	hitBytes     = hitBlocks * hitRanks * hitPageBytes
+)
+
+func hitNamespace(tenant string) *paging.Namespace {
+	ns := singlePartNamespace(hitPageBytes)
+	ns.Tenant = tenant
+	ns.Layout.Parts = slices.Repeat(ns.Layout.Parts, hitRanks)
+	for i := range ns.Layout.Parts {
+		ns.Layout.Parts[i].Name = fmt.Sprint("rank", i)
+	}
+	return ns
+}
+
+// withHitsOnDisk runs a test on a cache whose disk has the prompts 1 to hits.
+func withHitsOnDisk(t *testing.T, hits int, ramBytes int64, test func(t *testing.T, cache *testCache)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		disk := limitReads(newFakeDisk(256*mib), hitBytes)
+		cfg := tier.Config{Disks: []tier.Disk{{BudgetBytes: 256 * mib, ReadDepth: 1}}}
+		cache := openCache(t, hitNamespace("a"), ramBytes, cfg, disk)
+		cache.disk = disk
+		for id := 1; id <= hits; id++ {
+			cache.putAndDemote(promptHashes(id, hitBlocks))
+		}
+		cache.tickUntilEnd()
+		test(t, cache)
+	})
+}
+
+// dueIn returns the load of a prompt.
+func dueIn(prompt int, d time.Duration) tier.Load {
+	return tier.Load{ID: uint64(prompt), Due: time.Now().Add(d)}
+}
+
+// load reads a prompt as an engine does, window by window on each rank, and returns the blocks that all ranks got.
+func (cache *testCache) load(prompt int, load tier.Load) int {
+	var ranks sync.WaitGroup
+	hashes, got := promptHashes(prompt, hitBlocks), make([]int, hitRanks)
+	for rank := range got {
+		ranks.Go(func() {
+			for got[rank] < len(hashes) {
+				window, _ := cache.timedFetch(5*time.Minute, tier.FetchRequest{
+					Hashes: hashes[got[rank]:], FirstBlock: got[rank], Parts: paging.PartsOf(rank),
+					Windowed: true, Load: load,
+				})
+				if window.UsableBlocks == 0 {
+					return
+				}
+				got[rank] += window.UsableBlocks
+			}
+		})
+	}
+	ranks.Wait()
+	return slices.Min(got)
+}
+
+// startLoads starts the loads of the prompts first to last, which are due in that order and must succeed.
+func (cache *testCache) startLoads(first, last int, firstDue time.Duration) *sync.WaitGroup {
+	var loads sync.WaitGroup
+	for id := first; id <= last; id++ {
+		loads.Go(func() {
+			if got := cache.load(id, dueIn(id, firstDue+time.Duration(id))); got != hitBlocks {
+				cache.t.Errorf("load %d got %d of %d blocks", id, got, hitBlocks)
+			}
+		})
+		synctest.Wait()
+	}
+	return &loads
+}
+
+// hitsRead returns how much the disk has delivered, in hits.
+func (cache *testCache) hitsRead() float64 { return float64(cache.Metrics().LoadedBytes) / hitBytes }
+
+func (cache *testCache) admit(prompt int, load tier.Load, maxWait time.Duration) tier.Admission {
+	cache.t.Helper()
+	if cache.write.Engine == 0 {
+		cache.write.Engine = cache.AddEngine()
+	}
+	admission, err := cache.AdmitLoad(cache.t.Context(), tier.FetchRequest{
+		Namespace: cache.nsID, Hashes: promptHashes(prompt, hitBlocks), Load: load, Engine: cache.write.Engine,
+	}, maxWait)
+	if err != nil {
+		cache.t.Fatal(err)
+	}
+	return admission
+}
+
+// hitsUntil returns the forecast for a prompt in hits, rounded. It admits nothing.
+func (cache *testCache) hitsUntil(prompt int, due time.Duration) int {
+	load := tier.Load{ID: 1000, Due: time.Now().Add(due)}
+	cache.EndLoad(cache.ns.Tenant, load.ID)
+	return int(cache.admit(prompt, load, 0).Forecast.Round(time.Second).Seconds())
+}
+
+func TestLoadsFinishInOrder(t *testing.T) {
+	withHitsOnDisk(t, 6, 128*mib, func(t *testing.T, cache *testCache) {
+		var loads sync.WaitGroup
+		defer loads.Wait()
+		for id := 6; id >= 1; id-- { // the last to arrive is due first
+			loads.Go(func() {
+				got := cache.load(id, dueIn(id, time.Duration(id)*time.Second))
+				if read := cache.hitsRead(); got != hitBlocks || read > float64(id)+0.6 {
+					t.Errorf("load %d got %d blocks after the disk had read %.1f hits", id, got, read)
+				}
+			})
+			synctest.Wait()
+		}
+	})
+}
+
+func TestFetchWithoutALoadKeepsItsTurns(t *testing.T) {
+	withHitsOnDisk(t, 4, 128*mib, func(t *testing.T, cache *testCache) {
+		defer cache.startLoads(1, 3, -time.Hour).Wait()
+		cache.fetchPrefixLen(promptHashes(4, 2))
+		if read := cache.hitsRead(); read > 2.2 {
+			t.Errorf("the fetch waited for %.1f hits, want one round of turns", read)
+		}
+	})
+}
+
+func TestForecastCountsTheEarlierLoads(t *testing.T) {
+	withHitsOnDisk(t, 6, 128*mib, func(t *testing.T, cache *testCache) {
+		expect := func(what string, prompt int, due time.Duration, want int) {
+			t.Helper()
+			if got := cache.hitsUntil(prompt, due); got != want {
+				t.Errorf("%s: the forecast is %d hits, want %d", what, got, want)
+			}
+		}
+
+		expect("before the first read", 5, time.Hour, 0)
+		cache.load(6, tier.Load{})
+		expect("in RAM", 6, time.Hour, 0)
+		expect("idle", 5, time.Hour, 1)
+
+		// Nothing has been fetched yet, but each decision counts those before it.
+		for id := 1; id <= 5; id++ {
+			if got := cache.admit(id, dueIn(id, time.Minute), 3500*time.Millisecond); got.Declined != (id > 3) {
+				t.Errorf("load %d of the burst: got %+v", id, got)
+			}
+		}
+		expect("behind the burst", 5, time.Hour, 4)
+		expect("before the burst", 5, 0, 1)
+		expect("with the blocks of an earlier load", 2, time.Hour, 3)
+
+		cache.load(1, dueIn(1, time.Minute))
+		expect("after a load has been read", 5, time.Hour, 3)
+		cache.EndLoad("another tenant", 3)
+		cache.EndLoad(cache.ns.Tenant, 2)
+		expect("after an abort", 5, time.Hour, 2)
+		cache.RemoveEngine(cache.write.Engine)
+		cache.Tick()
+		expect("after the engine has gone", 5, time.Hour, 1)
+
+		time.Sleep(2 * time.Minute)
+		expect("after the rate has expired", 5, time.Hour, 0)
+	})
+}
+
+func TestDeclinedLoadsMeasureTheirSource(t *testing.T) {
+	withHitsOnDisk(t, 2, 128*mib, func(t *testing.T, cache *testCache) {
+		limitReads(cache.disk, hitBytes/4)
+		cache.load(2, tier.Load{})
+		isDeclined := func() bool {
+			time.Sleep(20 * time.Second)
+			cache.demoteFromRAM(promptHashes(1, hitBlocks))
+			return cache.admit(1, dueIn(1, 0), 2*time.Second).Declined
+		}
+
+		// The rate would expire after three rounds.
+		for round := range 6 {
+			if !isDeclined() {
+				t.Fatalf("round %d: a load from the slow disk was admitted", round)
+			}
+		}
+		if read := cache.hitsRead(); read > 1.6 {
+			t.Errorf("the declined loads read %.1f hits", read-1)
+		}
+
+		limitReads(cache.disk, 4*hitBytes)
+		isDeclined()
+		if isDeclined() {
+			t.Error("the second load after the disk's recovery was declined")
+		}
+	})
+}
+
+func TestDeclinedLoadKeepsItsResidentAndGrantedBlocks(t *testing.T) {
+	withHitsOnDisk(t, 2, 128*mib, func(t *testing.T, cache *testCache) {
+		hashes := promptHashes(1, hitBlocks)
+		limitReads(cache.disk, hitBytes/8)
+		cache.load(2, tier.Load{})
+
+		cache.fetchPrefixLen(hashes[:4])
+		if got := cache.admit(1, dueIn(1, 0), time.Second); !got.Declined || got.Blocks != 4 {
+			t.Errorf("with 4 blocks in RAM: got %+v", got)
+		}
+		for _, blocks := range []int{12, hitBlocks} {
+			cache.ask(hashes[:blocks], tier.NotRefused)
+			got := cache.admit(1, dueIn(blocks, 0), time.Second)
+			if got.Declined != (blocks < hitBlocks) || got.Blocks != blocks {
+				t.Errorf("with %d blocks under a grant: got %+v", blocks, got)
+			}
+		}
+	})
+}
+
+func TestEndedLoadFreesItsPlace(t *testing.T) {
+	withHitsOnDisk(t, 3, 128*mib, func(t *testing.T, cache *testCache) {
+		loads := cache.startLoads(1, 1, 0)
+		cache.EndLoad(cache.ns.Tenant, 3) // before its fetches arrive
+		for id := 2; id <= 3; id++ {
+			loads.Go(func() { cache.load(id, dueIn(id, time.Minute)) })
+		}
+		synctest.Wait()
+		cache.EndLoad(cache.ns.Tenant, 2)
+
+		loads.Wait()
+		if read := cache.hitsRead(); read != 1 {
+			t.Errorf("the disk read %.2f hits, want only the one that was not ended", read)
+		}
+	})
+}
+
+// The queue is twice as large as the RAM, and lasts for much longer than any timeout.
+func TestWaitingLoadsLeaveRoomForSaves(t *testing.T) {
+	withHitsOnDisk(t, 16, 16*mib, func(t *testing.T, cache *testCache) {
+		limitReads(cache.disk, hitBytes/4)
+		defer cache.startLoads(1, 16, 0).Wait()
+		for range 60 {
+			if held := cache.Metrics().InFlightBytes; held > 6*mib {
+				t.Fatalf("the waiting loads hold %d of %d bytes", held, 16*mib)
+			}
+			time.Sleep(time.Second)
+		}
+	})
+}
+
+func TestStalledLoadsDelayNoOtherSource(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const stalled = 16
+		peer := &fakePeer{testCache: openCache(t, hitNamespace("a"), 64*mib, tier.Config{})}
+		cache := openCache(t, hitNamespace("a"), 16*mib, tier.Config{Peers: peer}, newFakeDisk(128*mib))
+		for id := 1; id <= stalled; id++ {
+			peer.putPrefix(promptHashes(id, hitBlocks))
+		}
+		cache.putAndDemote(promptHashes(100, hitBlocks))
+
+		resumed := make(chan struct{})
+		peer.beforeRead = func(context.Context, tier.RemotePage) error {
+			<-resumed
+			return nil
+		}
+		defer cache.startLoads(1, stalled, 0).Wait()
+		defer close(resumed)
+
+		onDisk := cache.startLoads(100, 100, time.Hour)
+		t.Cleanup(onDisk.Wait)
+		if read := cache.hitsRead(); read != 1 {
+			t.Errorf("the idle disk has read %.2f of the hit", read)
+		}
+	})
+}
+
+func TestHungReadsFailALoad(t *testing.T) {
+	for name, hangs := range map[string]func(storage.Page) bool{
+		"disk":   func(storage.Page) bool { return true },
+		"sector": func(p storage.Page) bool { return p.Bytes == hitPageBytes }, // the probes succeed
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHitsOnDisk(t, 1, 128*mib, func(t *testing.T, cache *testCache) {
+				resumed := make(chan struct{})
+				defer close(resumed)
+				cache.disk.SetLoad(func(_ context.Context, p storage.Page) error {
+					if hangs(p) {
+						<-resumed
+					}
+					return nil
+				})
+
+				req := tier.FetchRequest{Hashes: promptHashes(1, 4), Load: dueIn(1, 0)}
+				if got, _ := cache.timedFetch(12*time.Second, req); got.Misses[0].Reason != paging.ReasonTooSlow {
+					t.Errorf("got misses %v, want ReasonTooSlow before the deadline", got.Misses)
+				}
+			})
+		})
+	}
+}
+
+func TestLoadDoesNotWaitForLeasesUntilItsDeadline(t *testing.T) {
+	withHitsOnDisk(t, 2, 4*mib, func(t *testing.T, cache *testCache) {
+		defer cache.fetch(t.Context(), tier.FetchRequest{Hashes: promptHashes(1, hitBlocks)}).Release()
+
+		var load sync.WaitGroup
+		defer load.Wait()
+		load.Go(func() {
+			cache.timedFetch(5*time.Minute, tier.FetchRequest{Hashes: promptHashes(2, hitBlocks), Load: dueIn(2, 0)})
+		})
+		time.Sleep(10 * time.Second)
+		if cache.hitsRead() == 1 {
+			t.Error("the load is still waiting for room")
+		}
+	})
+}
+
+func TestDueTimesTakeNoBandwidthFromOtherTenants(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		arena, err := ram.Open(t.Context(),
+			ram.Config{BudgetBytes: 64 * mib, ExtentBytes: 16 * mib, StagingBytes: -1, MaxPageBytes: hitPageBytes})
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { arena.Close() })
+
+		victim := &testCache{t: t, ns: hitNamespace("a"), ram: arena}
+		cfg := tier.Config{Arena: arena, Disks: []tier.Disk{{BudgetBytes: 64 * mib, ReadDepth: 1}}}
+		victim.start(cfg, limitReads(newFakeDisk(64*mib), hitBytes))
+		hostile := victim.withNamespace(hitNamespace("b"))
+		for id := 1; id <= 6; id++ {
+			hostile.putAndDemote(promptHashes(id, hitBlocks))
+		}
+		victim.putAndDemote(promptHashes(1, hitBlocks))
+		victim.putAndDemote(promptHashes(2, hitBlocks))
+
+		defer hostile.startLoads(1, 6, -time.Hour).Wait()
+		victim.startLoads(1, 1, time.Hour).Wait()
+		if read := victim.hitsRead(); read > 2.3 {
+			t.Errorf("the disk read %.1f hits for one of the victim's, want 2", read)
+		}
+		if hits := victim.hitsUntil(2, time.Hour); hits != 2 {
+			t.Errorf("the victim's forecast is %d hits, want 2 for its half of the disk", hits)
+		}
+	})
+}
