@@ -80,6 +80,7 @@ var allowedCallers = map[string]roles{
 	"PagesService.Attach.cpu_copies":     engines | noReply,
 	"PagesService.RegisterNamespace":     engines,
 	"PagesService.Lookup":                engines,
+	"PagesService.AdmitLoad":             engines,
 	"PagesService.ListSlots":             engines,
 	"PagesService.Ping":                  engines,
 	"PagesService.Reserve":               engines,
