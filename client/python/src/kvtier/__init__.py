@@ -52,10 +52,12 @@ from kvtier.session import (
     session_info,
 )
 from kvtier.types import (
+    Admission,
     EngineInstance,
     Grant,
     ItemOutcome,
     Layout,
+    LoadKey,
     MissRange,
     Mode,
     Namespace,
@@ -73,6 +75,7 @@ logging.getLogger("kvtier").addHandler(logging.NullHandler())
 __version__ = "0.5.0"
 
 __all__ = [
+    "Admission",
     "BadLayoutError",
     "Client",
     "ClosedError",
@@ -90,6 +93,7 @@ __all__ = [
     "KvtierError",
     "Layout",
     "Lease",
+    "LoadKey",
     "LostError",
     "MigrationProgress",
     "MissRange",

@@ -46,11 +46,13 @@ from kvtier.types import (
     MAX_CALL_BLOCKS,
     MAX_LIFETIME,
     PROTOCOL_VERSION,
+    Admission,
     EngineInstance,
     Grant,
     Hashes,
     ItemOutcome,
     Layout,
+    LoadKey,
     Mode,
     Namespace,
     Prefix,
@@ -666,6 +668,67 @@ class Client:
             raise InvalidError(f"lookup: {len(response.tiers)} tiers for {blocks} blocks")
         return Prefix(response.usable_blocks, response.usable_tokens, decode_tiers(response.tiers))
 
+    @property
+    def orders_loads(self) -> bool:
+        """Whether `admit_load` and load keys work. They need a local node of a release after 0.4."""
+        conn = self._reconnector.conn
+        return conn is not None and conn.orders_loads
+
+    def admit_load(
+        self, ns: Namespace, hashes: Hashes, load: LoadKey, *, first_block: int = 0, parts: int = 0, max_wait: float = 0
+    ) -> Admission:
+        """Ask whether a hit on disks, peers or the object store is worth waiting for. It reads nothing.
+
+        Later forecasts count the admitted blocks, so the caller must call `end_load` whatever the result.
+        Unless `orders_loads` is true, every hit is admitted.
+
+        Args:
+            ns: A registered namespace.
+            hashes: The hit's block hashes.
+            load: The key to pass to the hit's fetches and prefetches. Several calls with one key add up.
+            first_block: Chain position of hashes[0].
+            parts: The parts that all ranks together will read, or 0 for all.
+            max_wait: The wait beyond which the engine prefers to compute the hit, or 0 for no limit.
+
+        Returns:
+            The node's decision.
+
+        Raises:
+            InvalidError: An argument is invalid.
+            UnknownNamespaceError: ns is not registered on the node.
+        """
+        conn = self._connection()
+        blocks = count_blocks(hashes)
+        if not blocks or not conn.orders_loads:
+            return Admission(False, blocks, 0)
+
+        request = pb.AdmitLoadRequest(
+            attachment=conn.attachment,
+            namespace_id=ns.id,
+            block_hashes=pack_hashes(hashes),
+            parts=encode_parts(parts),
+            first_block=first_block,
+            load=load.to_proto(),
+            max_wait=to_duration(max_wait),
+        )
+        response: pb.AdmitLoadResponse = conn.unary(conn.pages.AdmitLoad, request, "admit load", self.timeouts.call)
+        if response.admitted_blocks > blocks:
+            raise InvalidError(f"admit load: the node admitted {response.admitted_blocks} of {blocks} blocks")
+        return Admission(response.declined, response.admitted_blocks, from_duration(response.forecast))
+
+    def end_load(self, load: LoadKey) -> None:
+        """End a load that has finished or is no longer wanted. Idempotent.
+
+        It does not wait for the node, and a hung node receives it when it recovers.
+
+        Args:
+            load: Its key, which must not be used again. Its fetches and prefetches on this node stop
+                waiting, also those of other clients.
+        """
+        conn = self._reconnector.conn
+        if conn is not None and conn.orders_loads:
+            conn.end_load(load.id)
+
     def fetch(
         self,
         ns: Namespace,
@@ -681,6 +744,7 @@ class Client:
         windowed: bool = False,
         counted: bool = True,
         call_timeout: float | None = None,
+        load: LoadKey | None = None,
     ) -> Lease:
         """Load cached pages and lease them for reading.
 
@@ -704,6 +768,7 @@ class Client:
             counted: Count the blocks in the node's hit rate. Pass False if the call repeats another
                 one for the same prompt.
             call_timeout: Limit on the whole call.
+            load: Read the pages in this load's turn; see `admit_load`. A remote client ignores this.
 
         Returns:
             The lease. Blocks that could not be served are listed in `Lease.misses`.
@@ -748,6 +813,7 @@ class Client:
             uncounted=not counted,
             prefill_tokens_per_second=prefill_rate,
             first_block=first_block,
+            load=load.to_proto() if load else None,
         )
         if conn.reports.has_unserved_marks:
             conn.reports.send_all()  # a mark must not follow the use that ends it
@@ -1031,6 +1097,7 @@ class Client:
         tier: Tier = Tier.NONE,
         priority: int = 0,
         timeout: float = 0.0,
+        load: LoadKey | None = None,
     ) -> Ticket:
         """Start loading pages in the background.
 
@@ -1043,6 +1110,7 @@ class Client:
                 client has no device, each part is loaded to the devices of the ranks that read it.
             priority: From 0 (lowest) to 100.
             timeout: Time after which the prefetch is abandoned, or 0 for the default of 30 seconds.
+            load: Read the pages in this load's turn, whatever the priority; see `admit_load`.
 
         Returns:
             A ticket that reports progress.
@@ -1066,6 +1134,7 @@ class Client:
             parts=encode_parts(parts),
             tier=enum_value(tier),
             priority=priority,
+            load=load.to_proto() if load else None,
             timeout=to_duration(timeout),
         )
 

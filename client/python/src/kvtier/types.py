@@ -293,6 +293,26 @@ class Grant:
     stored_blocks: int  # leading blocks that the node has already
 
 
+@dataclass(frozen=True)
+class LoadKey:
+    """Identifies the reads of one hit, and their turn among the tenant's. All ranks use the same key."""
+
+    id: int  # 64 random bits, not 0
+    due: float  # the request's arrival plus the hit's prefill time, in Unix seconds; the earliest is served first
+
+    def to_proto(self) -> pages_pb2.Load:
+        return pages_pb2.Load(id=self.id, due_unix_micros=int(self.due * 1e6))
+
+
+@dataclass(frozen=True)
+class Admission:
+    """The result of `Client.admit_load`."""
+
+    declined: bool  # the engine should compute the blocks after admitted_blocks
+    admitted_blocks: int  # if declined, only the leading blocks that are in memory or under a grant
+    forecast: float  # the predicted wait for the whole hit, in seconds
+
+
 class RetainMode(enum.IntEnum):
     """How `Client.retain` treats the retention that a block already has."""
 

@@ -33,7 +33,7 @@ from vllm.v1.request import Request
 
 import kvtier
 from kvtier._integration import loader, saver
-from kvtier.vllm import compare, compat, grants, matcher, saves, scheduler, usage
+from kvtier.vllm import admission, compare, compat, grants, matcher, partial, saves, scheduler, usage
 from kvtier.vllm.inplace import virtual_blocks
 
 MAX_TOKENS = 384  # of a request, by default
@@ -133,6 +133,9 @@ class Rig:
         is_due: Decides whether a task completes before the next step.
         fails_fetch: Decides whether a fetch for the named request fails.
         fails_save: Decides whether a reservation fails.
+        forecast: Returns the seconds that a hit on a disk would take. The node's real disk is never slow.
+        max_waits: What the connector was willing to wait, at each call of AdmitLoad.
+        open_loads: The loads that it has asked a node to admit, and not ended.
         warnings: The operations that the connector has logged as failed.
     """
 
@@ -140,24 +143,27 @@ class Rig:
         self.steps = 0
         self.running_pool = ""
         self.warnings: list[str] = []
+        self.max_waits: list[float] = []
+        self.open_loads: set[kvtier.LoadKey] = set()
         self._checkpoints = checkpoints
         self._cleanup = cleanup
         self._pools: list[_Pool] = []
         self._bugs: list[Exception] = []
         self.heal()
 
-        for module in (matcher, saver, grants):
+        for module in (matcher, scheduler, saver, grants):
             patch.setattr(module, "start_pool", self._start_pool)
         for module in (loader, saver, compare):
             patch.setattr(module, "start_device_pool", self._start_pool)
         for module in (matcher, saves, scheduler, grants, virtual_blocks):
             patch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 1000 + self.steps * STEP_SECONDS))
-        for module in (matcher, saves, scheduler, grants, saver, loader, compare):
+        for module in (admission, matcher, saves, scheduler, grants, saver, loader, compare):
             patch.setattr(module, "log_failure", self._log_failure)
         patch.setattr(saver, "_MAX_LAG", 3600)  # in real time, which a busy machine can use up
 
         _inject(patch, loader.Loader, "_fetch", lambda load: self.fails_fetch(load.job.request))
         _inject(patch, saver.Saver, "_reserve", lambda _: self.fails_save())
+        self._inject_forecasts(patch)
 
         # These would make each engine's start slower, or keep its memory for good.
         patch.setattr(compat, "check_interface", lambda adapter, _: _check_interface_once(adapter))
@@ -165,11 +171,35 @@ class Rig:
         patch.setattr("vllm.v1.engine.core.freeze_gc_heap", lambda: None)
         patch.setattr("vllm.v1.engine.core.enable_envs_cache", lambda: None)
 
+    def _inject_forecasts(self, patch: pytest.MonkeyPatch) -> None:
+        real_admit, real_end = kvtier.Client.admit_load, kvtier.Client.end_load
+
+        def admit(
+            client: kvtier.Client, ns: Any, hashes: Any, key: kvtier.LoadKey, max_wait: float, **where: Any
+        ) -> kvtier.Admission:
+            self.max_waits.append(max_wait)
+            self.open_loads.add(key)
+            admitted, forecast = real_admit(client, ns, hashes, key, **where), self.forecast()
+            if not max_wait or forecast <= max_wait:
+                return admitted
+
+            chain = [bytes(32)] * where["first_block"] + hashes
+            tiers = client.lookup(ns, chain, counted=False, ask_node=True, **where).tiers
+            return kvtier.Admission(True, (*tiers, kvtier.Tier.NVME).index(kvtier.Tier.NVME), forecast)
+
+        def end(client: kvtier.Client, key: kvtier.LoadKey) -> None:
+            self.open_loads.discard(key)
+            real_end(client, key)
+
+        patch.setattr(kvtier.Client, "admit_load", admit)
+        patch.setattr(kvtier.Client, "end_load", end)
+
     def heal(self) -> None:
         """Let all further tasks succeed without a delay."""
         self.is_due: Callable[[Task], bool] = lambda _: True
         self.fails_fetch: Callable[[str], bool] = lambda _: False
         self.fails_save: Callable[[], bool] = lambda: False
+        self.forecast: Callable[[], float] = lambda: 0
 
     def hold_loads(self, *requests: Request) -> None:
         """Keep the loads of these requests from finishing, or all loads if there are none."""
@@ -390,6 +420,26 @@ class SteppedEngine(SimulatedEngine):
             self.send(prompt)
             self.drain()
         self.wipe(blocks)
+
+    def move_to_disk(self, first: int = 0, wait: bool = True) -> None:
+        """Evict the requests' blocks from `first` on from the node's RAM. Without wait, those in use stay there."""
+        side = self.connector_scheduler
+        hashes = set()
+        for request in self.requests.values():
+            chain = request.block_hashes
+            leaves = partial.candidates(chain, first, len(chain), side._block_tokens, side._alignment)
+            hashes.update(chain[first:], leaves.values())
+
+        client, ns, blocks = side.link.client, side.link.namespace(), sorted(hashes)
+
+        client.demote(ns, blocks)
+
+        def is_done() -> bool:
+            lookup = functools.partial(client.lookup, ns, blocks, mode=kvtier.Mode.SET, counted=False)
+            return not any(kvtier.Tier.RAM in lookup(1 << part).tiers for part in range(len(ns.layout.parts)))
+
+        if wait:
+            eventually("the blocks to leave RAM", is_done)
 
 
 def text(tokens: int, seed: object = 0) -> list[int]:

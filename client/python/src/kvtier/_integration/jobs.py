@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from kvtier.types import Retention
+from kvtier.types import LoadKey, Retention, Tier
 
 # By group, the engine's block ID for each of a job's hashes. 0 means that there is nothing to transfer.
 BlockIDs = dict[int, list[int]]
@@ -30,6 +30,15 @@ class Shard:
         return f"group{self.group}.rank{self.ranks[0]}.{self.digest}"
 
 
+@dataclass(frozen=True)
+class Turn:
+    """A load's place in the queues of disks and links."""
+
+    key: LoadKey
+    source: Tier  # the slowest tier that had one of its pages when the prefix was matched
+    timeout: float  # seconds
+
+
 @dataclass
 class LoadJob:
     """A stored prefix that every worker must make available to a request."""
@@ -47,6 +56,7 @@ class LoadJob:
     sources: tuple[int, ...] = ()  # if any hash is resharded: each one's tensor-parallel size, or 0 for the engine's
     first_needed: dict[int, int] = field(default_factory=dict)  # by group, a block before which it needs no page
     rows: list[int] | None = None  # if blocks without pages are left out: each hash's distance from block `first`
+    turn: Turn | None = None  # replaces timeout and force, unless the worker's node runs release 0.4
 
     def only_rows(self, rows: list[int]) -> LoadJob:
         """Return the same load with only some of its hashes. rows ascend, and include the last one."""

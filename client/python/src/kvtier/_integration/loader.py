@@ -2,7 +2,7 @@
 
 A load first copies the pages that are in the device pool or in RAM. If some are missing, it moves to
 other threads and fetches them one window at a time, so that a prompt may be larger than the node's RAM
-and a load that waits for a disk or a peer never delays a hit in memory.
+and a load that waits for a disk or a peer never delays a hit in memory. `FetchQueue` assigns those threads.
 
 Some runs of a job's blocks may be stored at another tensor-parallel size. Each run has its own fetches.
 """
@@ -10,22 +10,24 @@ Some runs of a job's blocks may be stored at another tensor-parallel size. Each 
 from __future__ import annotations
 
 import queue
+import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from kvtier._integration import reshard
 from kvtier._integration.blocks import Blocks, Copier, Int64Array, device_of, start_device_pool
-from kvtier._integration.jobs import LoadJob, Shard
+from kvtier._integration.fetch_queue import UNORDERED_THREADS, FetchQueue, Place
+from kvtier._integration.jobs import LoadJob, Shard, Turn
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
-from kvtier.errors import InvalidError, NotFoundError
+from kvtier.errors import InvalidError, NotFoundError, UnavailableError
 from kvtier.lease import Lease
-from kvtier.types import Namespace, Tier, pack_hashes
+from kvtier.types import LoadKey, Namespace, Reason, Tier, pack_hashes
 
-_WAITING_THREADS = 8  # loads that wait for the node at once; the others wait their turn
+_MAX_RETRY_DELAY = 0.25  # seconds, while the node has too many waiting fetches
 _MIN_TIMEOUT = 0.001  # of an overdue load's last fetch; with 0, the node would not report why it missed
 
 
@@ -37,6 +39,8 @@ class Load:
         pages: For a mapping, each shard's virtual block IDs and the addresses of their pages.
         lease: For a mapping, the lease on those pages.
         counts: Increments of the connector's counters.
+        next_row: The row after those that were resident.
+        is_cancelled: Nobody needs the rest of its pages.
     """
 
     def __init__(
@@ -46,7 +50,9 @@ class Load:
         self.targets = targets  # what the job's block IDs refer to
         self.report = report
         self.writable = writable  # device event after which the blocks may be written
-        self.deadline = time.monotonic() + job.timeout
+        self.started = time.monotonic()
+        self.next_row = 0
+        self.is_cancelled = False
         ids = job.virtual_blocks if job.mapping_id else job.blocks
         self.num_rows = len(job.hashes) if job.rows is None else job.rows[-1] + 1
         self.missing = {shard: np.zeros(self.num_rows, np.int64) for shard in targets}
@@ -101,6 +107,7 @@ class Loader:
         *,
         device_kind: str,
         in_place_tier: Tier,
+        waiting_threads: int = UNORDERED_THREADS,
     ) -> None:
         """report is called exactly once per job, when it has ended, whether or not it is complete.
 
@@ -117,7 +124,10 @@ class Loader:
             self._idle_copiers.put(copier)
         device = device_of(shards.values())
         self._resident_threads = start_device_pool(len(copiers), "kvtier-load", device)
-        self._waiting_threads = start_device_pool(_WAITING_THREADS, "kvtier-fetch", device)
+        self._waiting_threads = start_device_pool(waiting_threads, "kvtier-fetch", device)
+        self._lock = threading.Lock()  # guards the following two
+        self._queue: FetchQueue[Load] = FetchQueue(waiting_threads)
+        self._unfinished: set[Load] = set()
 
     def submit(
         self,
@@ -131,12 +141,65 @@ class Loader:
         targets and report replace the engine's blocks and the loader's callback for this job.
         """
         load = Load(job, targets or self._shards, writable, report or self._report)
+        with self._lock:
+            self._unfinished.add(load)
         if not job.mapping_id:
             self._resident_threads.submit(self._run, self._copy_resident, load)
         elif job.in_memory and self._in_place_tier is Tier.RAM:
             self._resident_threads.submit(self._run, self._lease_for_mapping, load)
         else:
-            self._waiting_threads.submit(self._run, self._lease_for_mapping, load)
+            self._enqueue(load)
+
+    def cancel(self, key: LoadKey) -> None:
+        """Make a load end soon, without blocking. It is still reported, once nothing writes to its blocks."""
+        with self._lock:
+            loads = [load for load in self._unfinished if load.job.turn and load.job.turn.key == key]
+        self._cancel(loads)
+
+    def _cancel(self, loads: Iterable[Load]) -> None:
+        for load in loads:
+            with self._lock:
+                load.is_cancelled = True
+                was_waiting = self._queue.withdraw(load)
+            if was_waiting:
+                self._finish(load)
+            elif load.job.turn is not None:
+                self._resident_threads.submit(self._link.client.end_load, load.job.turn.key)
+
+    def _turn(self, load: Load) -> Turn | None:
+        """Return a load's turn if the node honors it, which can change with each reconnect."""
+        return load.job.turn if self._link.client.orders_loads else None
+
+    def _deadline(self, load: Load) -> float:
+        # A mapping needs space for all of its pages at once, which may never come. It is copied after its timeout.
+        turn = None if load.job.mapping_id else self._turn(load)
+        return load.started + (turn or load.job).timeout
+
+    def _enqueue(self, load: Load) -> None:
+        """Pass a load on to the threads that may wait for the node."""
+        turn, deadline = self._turn(load), self._deadline(load)
+        place = Place(turn.key.due, turn.source, deadline) if turn else Place(None, Tier.NONE, deadline)
+        with self._lock:
+            is_cancelled = load.is_cancelled
+            if not is_cancelled:
+                self._queue.add(load, place)
+        if is_cancelled:
+            self._finish(load)
+        self._start_ready_loads()
+
+    def _start_ready_loads(self) -> None:
+        with self._lock:
+            ready = self._queue.take_ready(time.monotonic())
+        for load in ready:
+            self._waiting_threads.submit(self._run_waiting, load)
+
+    def _run_waiting(self, load: Load) -> None:
+        try:
+            self._run(self._lease_for_mapping if load.job.mapping_id else self._copy_rest, load)
+        finally:
+            with self._lock:
+                self._queue.finish(load)
+            self._start_ready_loads()
 
     def _run(self, stage: Callable[[Load], bool], load: Load) -> None:
         """Run a stage, which returns False if it has passed the load on to another."""
@@ -144,7 +207,13 @@ class Loader:
             if not load.complete and not stage(load):  # a pipeline stage may have no KV cache
                 return
         except Exception as e:  # the engine must always learn that the load has finished
-            log_failure("reading in place" if load.job.mapping_id else "load", e)
+            if not load.is_cancelled:
+                log_failure("reading in place" if load.job.mapping_id else "load", e)
+        self._finish(load)
+
+    def _finish(self, load: Load) -> None:
+        with self._lock:
+            self._unfinished.discard(load)
         load.report(load)
 
     def _copy_resident(self, load: Load) -> bool:
@@ -155,15 +224,20 @@ class Loader:
                 row = self._copy_window(load, shards, row, Tier.HBM, timeout=0)
             except Exception as e:  # RAM has the pages too
                 log_failure("loading from the HBM tier", e)
-        while not load.complete and row < load.num_rows:
-            end = load.run_end(row)
-            row = self._copy_window(load, shards, row, Tier.RAM, timeout=0)
-            if row < end:
-                break
+        try:
+            while not load.complete and row < load.num_rows:
+                end = load.run_end(row)
+                row = self._copy_window(load, shards, row, Tier.RAM, timeout=0)
+                if row < end:
+                    break
+        except UnavailableError as e:
+            if e.retry_after is None:  # otherwise the next stage tries again
+                raise
 
         if load.complete:
             return True
-        self._waiting_threads.submit(self._run, lambda load: self._copy_rest(load, row), load)
+        load.next_row = row
+        self._enqueue(load)
         return False
 
     def _has_pool(self) -> bool:
@@ -172,22 +246,22 @@ class Loader:
         except InvalidError:
             return False
 
-    def _copy_rest(self, load: Load, first_row: int) -> bool:
-        """Load the rows from first_row on. Raises NotFoundError if a page does not arrive."""
+    def _copy_rest(self, load: Load) -> bool:
+        """Load the rows that were not resident. Raises NotFoundError if a page does not arrive."""
         # The node serves a prefix in windows only if it needs every page. Sliding windows and
         # recurrent states need just the last ones, so they are fetched separately. A draft may need
         # only the end of its window, and the node may lack the rest, so that fetch starts later.
         fetches: dict[tuple[bool, int], list[Shard]] = {}
         for shard in self._shards:
             is_trailing = self._link.namespace().layout.parts[self._link.part(shard.name)].last_blocks > 0
-            start = max(load.job.first_needed.get(shard.group, 0) - load.job.first, first_row)
+            start = max(load.job.first_needed.get(shard.group, 0) - load.job.first, load.next_row)
             fetches.setdefault((is_trailing, start), []).append(shard)
 
         for (_, row), shards in sorted(fetches.items()):
             while any(load.missing[shard].any() for shard in shards):
                 if row == load.num_rows:
                     raise NotFoundError("the node served a prefix without a page that the engine needs")
-                timeout = max(load.deadline - time.monotonic(), _MIN_TIMEOUT)
+                timeout = max(self._deadline(load) - time.monotonic(), _MIN_TIMEOUT)
                 row = self._copy_window(load, shards, row, Tier.RAM, timeout)
         return True
 
@@ -275,17 +349,36 @@ class Loader:
     def _fetch(
         self, load: Load, ns: Namespace, parts: int, row: int, tier: Tier, timeout: float, windowed: bool
     ) -> Lease:
-        job = load.job
-        return self._link.client.fetch(
-            ns,
-            load.packed_hashes(row, load.run_end(row)),
-            first_block=job.first + row,
-            parts=parts,
-            target_tier=tier,
-            timeout=timeout,
-            windowed=windowed,
-            force_load=job.force,
-        )
+        """Fetch a run from `row` on. While the node has too many waiting fetches, try again within the timeout."""
+        deadline = time.monotonic() + timeout
+        turn = self._turn(load)
+        delay = 0.0
+        while not (timeout and load.is_cancelled):
+            try:
+                lease = self._link.client.fetch(
+                    ns,
+                    load.packed_hashes(row, load.run_end(row)),
+                    first_block=load.job.first + row,
+                    parts=parts,
+                    target_tier=tier,
+                    timeout=timeout,
+                    windowed=windowed,
+                    force_load=load.job.force or turn is not None,
+                    load=turn.key if turn and timeout else None,
+                )
+            except UnavailableError as e:
+                if e.retry_after is None or time.monotonic() + e.retry_after >= deadline:
+                    raise
+                delay = min(max(2 * delay, e.retry_after), _MAX_RETRY_DELAY)
+                time.sleep(delay)
+                timeout = max(deadline - time.monotonic(), _MIN_TIMEOUT)
+                continue
+
+            # The node can learn of an abort from the scheduler or another rank, before this worker does.
+            if turn and lease.misses and lease.misses[0].reason is Reason.CANCELLED:
+                load.is_cancelled = True
+            return lease
+        raise NotFoundError("the load was cancelled")
 
     def _locate_pages(self, load: Load, shard: Shard, row: int, lease: Lease) -> tuple[Int64Array, Int64Array]:
         """Return the missing rows that a lease from `row` on has pages for, and the pages' addresses."""
@@ -293,7 +386,14 @@ class Loader:
         found = np.flatnonzero((addresses != 0) & (load.missing[shard][row : row + len(addresses)] != 0))
         return row + found, addresses[found]
 
+    def cancel_all(self) -> None:
+        """Cancel the loads so far, which could otherwise wait in the node's queues for minutes."""
+        with self._lock:
+            loads = [load for load in self._unfinished if not load.is_cancelled]
+        self._cancel(loads)
+
     def close(self) -> None:
+        self.cancel_all()
         self._resident_threads.shutdown()
         self._waiting_threads.shutdown()
         for copier in self._copiers:

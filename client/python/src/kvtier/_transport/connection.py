@@ -58,6 +58,7 @@ T = TypeVar("T")
 _IDLE_TICKS = 128  # ticks without a call before the watchdog sleeps
 _MIN_RENEW_INTERVAL = 0.05  # seconds
 _DEFAULT_TTL = 30.0
+_END_LOAD_TIMEOUT = 600.0  # by then, the node has forgotten the load
 _MAX_EARLY_TICKETS = 1024  # tickets whose progress arrived before the Prefetch response
 
 
@@ -142,6 +143,7 @@ class Connection:
         self.cluster = ""
         self.standalone = False
         self.takes_found_prompts = False  # the node accepts a LookupReport without blocks
+        self.orders_loads = False  # the node has AdmitLoad, and serves loads by their keys
         self.ttl = _DEFAULT_TTL
         self.latest_purge = 0  # as last announced on the Attach stream
         self.responses = 0  # total messages received; the breaker's liveness signal
@@ -244,6 +246,7 @@ class Connection:
         self.cluster = welcome.cluster
         self.standalone = welcome.standalone
         self.takes_found_prompts = welcome.protocol_version > PREVIOUS_PROTOCOL_VERSION
+        self.orders_loads = welcome.protocol_version > PREVIOUS_PROTOCOL_VERSION
         self._note_purge(welcome.latest_purge)
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
         self._fd_conn = FDConn(_find_fd_socket(self._socket, welcome), welcome.attachment, self.timeouts.dial)
@@ -427,6 +430,19 @@ class Connection:
         abort = pb.AbortRequest(attachment=self.attachment, reservation=token)
         self.mux.send(pb.AttachRequest(abort=abort), want_response=False)
         self.staging_free_count += 1  # without the lock, because finalizers call this
+
+    def end_load(self, load_id: int) -> None:
+        """Cancel a load without waiting. It bypasses the breaker, since a lost call would lengthen the forecasts."""
+
+        def report(call: Any) -> None:
+            if call.code() is not grpc.StatusCode.OK and call.code() not in NO_RESPONSE_CODES:
+                log.warning("cannot end a load, so the node's forecasts may be too long: %s", call.details())
+
+        self.check_not_forked("the connection")
+        request = pb.CancelRequest(attachment=self.attachment, load_id=load_id)
+        with contextlib.suppress(ValueError):  # the channel is closed, which has ended the attachment's loads
+            call = self.pages.Cancel.future(request, timeout=_END_LOAD_TIMEOUT, metadata=self.metadata)
+            call.add_done_callback(report)  # also keeps the call alive, which gRPC cancels when it is collected
 
     def _revoke(self, ids: list[int]) -> None:
         """End the leases that the node has revoked."""

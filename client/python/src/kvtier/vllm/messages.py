@@ -14,7 +14,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from kvtier._integration.jobs import LoadJob, SaveJob
 from kvtier._integration.nans import Findings
 from kvtier._integration.sharing import CacheIdentity
-from kvtier.types import Layout
+from kvtier.types import Layout, LoadKey
 from kvtier.vllm.layout import WorkerShard
 
 
@@ -37,6 +37,7 @@ class StepPlan(base.KVConnectorMetadata):  # type: ignore[misc]
     describe: bool = False  # each worker must report its WorkerInfo
     layout: Layout | None = None  # sent once, before or with the first job
     loads: list[LoadJob] = field(default_factory=list)
+    cancelled_loads: list[LoadKey] = field(default_factory=list)  # of aborted requests; they are still reported
     saves: list[SaveJob] = field(default_factory=list)
     audits: list[LoadJob] = field(default_factory=list)  # pages to compare with blocks that this step completes
     freed_mappings: list[int] = field(default_factory=list)  # no request reads these any more

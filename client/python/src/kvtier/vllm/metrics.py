@@ -23,6 +23,9 @@ _CAUSES = {cpu_copy_gauge(cause): cause for cause in Cause}
 COUNTERS = {
     "hit_tokens": "Prompt tokens loaded from kvtier.",
     "loads": "Prefixes loaded from kvtier.",
+    "admitted_loads": "Hits on disks, peers or the object store that the engine decided to load.",
+    "declined_loads": "Such hits that it computed, wholly or in part, because loading would have taken longer.",
+    "declined_tokens": "Stored tokens that were computed for that reason.",
     "shared_loads": "Requests that waited for another request's load, to share its blocks.",
     "stalls": "Loads that were undone or withdrawn, because queued requests blocked each other in vLLM's KV cache.",
     "wait_seconds": "Time that requests waited for kvtier to fetch and load their prefixes.",
@@ -54,7 +57,7 @@ GAUGES = {
     "private": "1 if the engine shares no pages, because its weights have changed or are unknown.",
     "weights_digested": "1 if the weights have a digest. Otherwise a prefix cache reset makes the engine private.",
     "borrowed_blocks": "Blocks that are read in place from kvtier's memory.",
-    "prefill_tokens_per_second": "Prefill rate of one request, from which load timeouts are derived.",
+    "prefill_tokens_per_second": "The engine's total prefill throughput, against which loads are weighed.",
     "pending_saves": "Saves that the workers have not finished.",
     "auditing": "1 if hits are audited; 0 if audits are off or the KV cache layout cannot be compared.",
     "audit_max_error": "The largest relative error that an audit of text has found.",

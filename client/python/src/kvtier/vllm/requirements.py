@@ -150,7 +150,7 @@ _CONNECTOR: Requirements = {
         *("num_tokens", "num_prompt_tokens", "num_computed_tokens", "num_in_flight_tokens"),
         *("num_output_tokens", "num_preemptions", "max_tokens", "all_token_ids", "block_hashes"),
         *("session_id", "kv_hints", "sampling_params", "prefill_stats"),
-        *("shared_prefix_boundary", "status", "is_finished"),
+        *("shared_prefix_boundary", "status", "is_finished", "priority"),
     ),
     "vllm.v1.request:RequestStatus": ("PREEMPTED", "WAITING_FOR_REMOTE_KVS"),
     "vllm.sampling_params:SamplingParams": ("extra_args",),

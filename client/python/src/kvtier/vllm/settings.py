@@ -21,7 +21,7 @@ class Settings:
 
     role: str
     common: CommonSettings
-    derives_timeout: bool  # fetch_timeout is unset, so the prefill rate decides how long a load may take
+    derives_timeout: bool  # fetch_timeout is unset, so the connector decides how long a load may take
     handover_timeout: float
     load_mode: str
     in_place_tier: str

@@ -44,6 +44,7 @@ class Hit:
     end: int
     in_memory: bool  # none of them is on a disk or a peer
     has_lifetime: bool = False  # its client was promised the hit, so the load may take longer
+    queue_timeout: float = 0  # seconds for which its running load may wait in the node's queues
 
 
 @dataclass
@@ -52,7 +53,7 @@ class _Wait:
 
     awaited: list[Request]  # whose loads it has waited for; this wait is for the last
     counted_until: float  # monotonic time up to which it is in the metric wait_seconds
-    deadline: float  # by then, the request could have computed the shared blocks
+    deadline: float  # after which the request decides for itself whether to load or to compute
     own_pages: int  # of vLLM's blocks, that the request will need beside the shared ones
 
     def is_over(self, now: float) -> bool:
@@ -105,6 +106,8 @@ class SharedLoads:
         if not earlier:
             self._metrics.add("shared_loads")
         timeout = self._prefill.load_timeout((end - hit.first) * self._block_tokens, hit.has_lifetime)
+        if load.end - end < _MIN_SHARE * (load.end - load.first):  # a second load would queue for the same pages
+            timeout = max(timeout, load.queue_timeout)
         wait = _Wait([*earlier, load.request], now, now + timeout, self._own_pages(hit.request, end))
         self._waits[hit.request.request_id] = wait
         return wait
@@ -155,6 +158,14 @@ class SharedLoads:
 def _is_loading(request: Request) -> bool:
     """A request leaves this status when it is aborted, or when vLLM has cached whatever its load has brought."""
     return bool(request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
+
+
+def cached_attention_tokens(manager: KVCacheManager, groups: Sequence[Group], request: Request) -> int:
+    """Return how far vLLM has the attention pages that `reuse_cached_pages` could use."""
+    if not is_hybrid(groups) or not manager.enable_caching:
+        return 0
+    _, tokens = manager.coordinator.find_longest_cache_hit_per_group(request.block_hashes, request.num_tokens - 1)
+    return int(min(tokens[group.index] for group in groups if not group.last_blocks))
 
 
 def reuse_cached_pages(

@@ -17,6 +17,7 @@ from vllm.distributed import parallel_state
 from kvtier._integration import blocks
 from kvtier._integration.compat import run_without_cache
 from kvtier._integration.cpu_copies import Cause
+from kvtier._integration.fetch_queue import ORDERED_THREADS
 from kvtier._integration.jobs import Shard
 from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
@@ -179,6 +180,7 @@ class Worker:
             self._finished_loads.put,
             device_kind="host" if self._device.type == "cpu" else self._device.type,
             in_place_tier=self._in_place_tier,
+            waiting_threads=ORDERED_THREADS,
         )
         described = {shard: self._shards[shard] for shard in self._described}
         self.comparer = Comparer(vllm_config, self._described, described, caches, self._loader, self._report_audit)
@@ -245,6 +247,8 @@ class Worker:
             writable = blocks.record_event(self._device)  # earlier steps may still use the blocks
             for job in plan.loads:
                 self._loader.submit(job, writable)
+        for key in plan.cancelled_loads:
+            self._loader.cancel(key)
 
     def _max_virtual_blocks(self) -> int:
         """Return how many pages this worker can map, which the device pool limits too."""
@@ -364,6 +368,7 @@ class Worker:
         self.comparer.wait_for_jobs()
 
     def close(self) -> None:
+        self._loader.cancel_all()  # the comparer waits for its own loads
         self.comparer.close()
         self._loader.close()
         self.saver.close()

@@ -1,14 +1,14 @@
 """Seeded traffic through vLLM's real scheduler, the connector and a real node.
 
 A seed chooses the model, the engine's options, the requests, the faults and the order of all transfers. Each seed has
-its own node and engines, so it replays alone: `make test-engine-traffic SEEDS=17`. Only what a full node evicts is
-beyond its control.
+its own node and engines, so it replays alone: `make test-engine-traffic SEEDS=17`. Only what a full node evicts, and
+how far a prefetch from its disk has come, are beyond its control.
 
 These must hold:
 
 - Bytes: the model reads only what it would have computed, and no audit disagrees.
 - Progress: every request ends.
-- Leaks: an idle engine holds no block, mapping or lease.
+- Leaks: an idle engine holds no block, mapping, lease or place in the node's queues.
 - Hits: unless a fault explains it, a conversation's next turn hits what docs/reference/models.md promises.
 - Usage reports the tokens that were not computed, granted prompts hit, and sessions list their blocks.
 """
@@ -72,6 +72,7 @@ class Scenario:
     sessions: bool
     load_failures: float  # the share of fetches that fail
     losses: frozenset[str]  # faults that may cost stored blocks
+    has_disk: bool  # blocks move there, and some of their hits are declined
 
     @classmethod
     def choose(cls, rng: random.Random) -> Scenario:
@@ -108,6 +109,7 @@ class Scenario:
             sessions=rng.random() < 0.3,
             load_failures=rng.choice([0, 0.1, 0.3, 0.5]),
             losses=frozenset(loss for loss, chance in chances.items() if has_losses and rng.random() < chance),
+            has_disk=rng.random() < 0.4,
         )
 
 
@@ -126,10 +128,14 @@ class Traffic:
         self.scenario = scenario
         self.rng = rng
         self.sent: list[Sent] = []
+        self.aborted_loads = 0  # that were waiting for the disk
         self.system_prompt = self.text(rng.randint(20, 150))
         self.fill = rng.choice([STALE_WORD, STALE_NAN_WORD])
 
         flags = {"ram": "32MiB" if "full node" in scenario.losses else "256MiB", "http_listen": "127.0.0.1:0"}
+        if scenario.has_disk:
+            flags["nvme"] = "256MiB"
+            scenario.options["settings"]["prefill_rate"] = 1000
         self.node = start_session_node(nodes, **flags) if scenario.sessions else nodes(**flags)
         self.engines = [rig.start(self.node, scenario.model, **scenario.options) for _ in range(scenario.engines)]
 
@@ -145,6 +151,7 @@ class Traffic:
         self.rig.is_due = lambda task: rng.random() < speeds[task.pool]
         self.rig.fails_fetch = lambda _: rng.random() < self.scenario.load_failures
         self.rig.fails_save = lambda: "failed saves" in losses and rng.random() < 0.1
+        self.rig.forecast = lambda: rng.choice([0, 0, 1000])
         for engine in self.engines:
             self.shrink(engine)
             if self.scenario.options["second_connector"]:
@@ -175,6 +182,8 @@ class Traffic:
             for group in engine.scheduler.kv_cache_config.kv_cache_groups
         )
         engine.wipe(int(smallest * self.scenario.room), self.fill)
+        if self.scenario.has_disk:
+            engine.move_to_disk(first=self.rng.choice([0, 0, 3]), wait=False)
 
     def next_prompt(self) -> list[int]:
         rng = self.rng
@@ -232,6 +241,12 @@ class Traffic:
         if rng.random() < 0.2 and "full node" in self.scenario.losses:
             link.client.write(link.client.register(FILLER), [rng.randbytes(32) for _ in range(60)], lambda *_: None)
 
+    def abort_waiting_loads(self, engine: SteppedEngine) -> None:
+        for name, load in list(engine.connector_scheduler._loads.items()):
+            if not load.job.in_memory and self.rng.random() < 0.3:
+                engine.core.abort_requests([name])
+                self.aborted_loads += 1
+
     def restart_node(self) -> None:
         clients = [client for engine in self.engines for client in engine.clients]
         self.node.kill()
@@ -257,6 +272,7 @@ class Traffic:
                 self.send(engine, prompt + question, rng.randint(1, max_samples), longest_reply=2)
                 self.step(rng.choice([0, 1, 2]))
             self.step(3)
+            self.abort_waiting_loads(engine)
             self.rig.is_due = is_due
 
             # Stalls are rare, so also force some. An undo must be safe for every model, and with every feature.
@@ -335,13 +351,16 @@ class Traffic:
             if "nan" not in self.scenario.losses:
                 assert engine.metric("nan_blocks") == 0, "memory that nothing had written was offered for a save"
                 assert engine.metric("audit_mismatches") == 0
+        assert not self.rig.open_loads
         eventually("all leases to end", lambda: lease_count(self.node) == 0)
 
     def count_events(self) -> dict[str, int]:
         metrics = ("loads", "failed_loads", "shared_loads", "stalls", "audits", "in_place_bytes", "nan_blocks")
+        metrics += ("admitted_loads", "declined_loads")
         return {name: sum(engine.metric(name) for engine in self.engines) for name in metrics} | {
             "requests": len(self.sent),
             "aborts": len(self.sent) - len(self.completed()),
+            "aborted_loads": self.aborted_loads,
             "preemptions": sum(sent.request.num_preemptions for sent in self.sent),
             "accepted_drafts": sum(engine.workers[0].accepted_drafts for engine in self.engines),
             "grants": sum(sent.engine.usage(sent.request).granted_tokens > 0 for sent in self.sent),

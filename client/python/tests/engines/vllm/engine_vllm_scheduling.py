@@ -14,7 +14,6 @@ import threading
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -526,29 +525,6 @@ def test_waiting_loads_delay_no_ram_hit(start: Start, nodes: Nodes) -> None:
         engine.step_until(in_ram.is_finished)
     engine.drain()
     assert (engine.first_computed[in_ram.request_id], engine.metric("failed_loads")) == (96, 0)
-
-
-def test_load_timeout_follows_the_prefill_rate(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    timeouts = []
-    real = Loader.submit
-    monkeypatch.setattr(
-        Loader, "submit", lambda self, job, *args: (timeouts.append(job.timeout), real(self, job, *args))
-    )
-    start(node).run(prompt(330))
-    for settings in ({"fetch_timeout": 7}, {"prefill_rate": 10}, {"prefill_rate": 1}, {"prefill_rate": 1e6}):
-        start(node, **{"fetch_timeout": None} | settings).run(prompt(330))
-    assert timeouts == [7, 32, 60, 2]
-
-    # With a clock that advances a second per step, 330 tokens take three steps of 128.
-    engine = start(node, fetch_timeout=None)
-    steps = []
-    clock = SimpleNamespace(monotonic=lambda: float(len(steps)))
-    monkeypatch.setattr("kvtier.vllm.scheduler.time", clock)
-    request = engine.add(prompt(330, seed=1))
-    while not request.is_finished():
-        engine.step()
-        steps.append(None)
-    assert engine.metric("prefill_tokens_per_second") == 110
 
 
 @pytest.mark.parametrize("model", ["full", "full+window"])

@@ -1,0 +1,255 @@
+"""Decides once, before anything is read, whether a hit on disks or peers is loaded or computed.
+
+The connector tells the node how long the hit is worth waiting for, and the node compares that with its forecast. The
+question comes up when vLLM asks for a request's hit, or earlier if the request is prefetched. Both ask on the prefetch
+thread, so each decision sees the earlier ones, and a load's admission, prefetch and end reach the node in order.
+
+Block indexes and counts refer to request.block_hashes.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Executor
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from kvtier._integration.admission import max_wait, new_load_key
+from kvtier._integration.logs import log_failure
+from kvtier.client import Client
+from kvtier.types import LoadKey
+from kvtier.vllm.metrics import Metrics
+from kvtier.vllm.prefill import PrefillRate
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+_ANSWER_TIMEOUT = 1.0  # seconds; without a decision by then, the hit is loaded
+_MAX_GROWTH = 2  # a hit that has grown by more than this factor since its decision counts as a new one
+_TYPICAL_RATE = 10_000.0  # tokens per second; ranks the loads of an engine that has not measured its own rate
+
+
+@dataclass(frozen=True)
+class SlowHit:
+    """The blocks [first, end) of a request, of which some are on a disk or a peer."""
+
+    hashes: list[bytes]  # from the request's first block
+    first: int
+    end: int
+    admit: Callable[[LoadKey, float], int]  # asks the node with a max_wait, and returns the end of the blocks to load
+
+    @property
+    def blocks(self) -> int:
+        return self.end - self.first
+
+    def is_mostly_within(self, other: SlowHit) -> bool:
+        middle = (self.first + self.end) // 2  # a hash covers its whole prefix
+        return other.first <= middle < other.end and self.hashes[middle] == other.hashes[middle]
+
+
+@dataclass(frozen=True)
+class _Decision:
+    hit: SlowHit
+    end: int  # of the blocks to load
+
+    @property
+    def is_declined(self) -> bool:
+        return self.end < self.hit.end
+
+
+@dataclass(eq=False)
+class Attempt:
+    """A request's way to one load. After a preemption or a change of its hit, the request makes a new attempt."""
+
+    request: Request
+    arrival: float = field(default_factory=time.time)
+
+    # Written by the scheduler thread.
+    must_load: bool = False  # it is a handover, or the scheduler has gone ahead without a decision
+    asked_at: float | None = None  # monotonic time at which the scheduler first needed the decision
+    declined_blocks: int = 0  # that the latest answer to vLLM has left out
+    is_allocated: bool = False
+    has_ended: bool = False
+
+    # Written by the prefetch thread.
+    decision: _Decision | None = None
+
+    # Written by both.
+    hit_end: int = 0  # of its prefix in any cache, as far as that is known
+    key: LoadKey | None = None  # never changes once it is set
+    needs_end: bool = False  # the node may know the key
+
+    @property
+    def limit(self) -> int | None:
+        """The end of the blocks to load if the hit is declined, and otherwise None."""
+        decision = self.decision
+        return decision.end if decision is not None and decision.is_declined and not self.must_load else None
+
+
+class Admitter:
+    """One engine's decisions. The scheduler thread calls it, except for `decide_early`."""
+
+    def __init__(
+        self, client: Client, thread: Executor, prefill: PrefillRate, block_tokens: int, metrics: Metrics
+    ) -> None:
+        self._client = client
+        self._thread = thread
+        self._prefill = prefill
+        self._block_tokens = block_tokens
+        self._metrics = metrics
+        self._lock = threading.Lock()  # for changes of _attempts, and for each one's key, needs_end and has_ended
+        self._attempts: dict[str, Attempt] = {}  # each request's latest, in order of arrival
+        self._undecided: list[SlowHit] = []  # that vLLM has skipped in the step that it is scheduling
+
+    def attempt(self, request: Request) -> Attempt:
+        """Return a request's attempt, and begin one if it has none that is open."""
+        attempt = self._attempts.get(request.request_id)
+        if attempt is None or attempt.has_ended:
+            attempt = Attempt(request) if attempt is None else Attempt(request, attempt.arrival)
+            with self._lock:
+                self._attempts[request.request_id] = attempt
+        return attempt
+
+    def on_matched(self, request: Request, end: int) -> None:
+        """Record the end of a request's hit, before each answer to vLLM."""
+        attempt = self.attempt(request)
+        attempt.hit_end = end
+        attempt.declined_blocks = 0
+
+    def poll(self, request: Request, hit: SlowHit, is_handover: bool, now: float) -> int | None:
+        """Return the end of the blocks to load, or None while that is not decided."""
+        attempt = self.attempt(request)
+        if attempt.decision is not None and hit.blocks > _MAX_GROWTH * attempt.decision.hit.blocks:
+            self.end(request)
+            self.on_matched(request, hit.end)
+            attempt = self.attempt(request)
+
+        attempt.must_load |= is_handover
+        if attempt.decision is None:
+            # Parallel samples will share the first one's blocks, whether it loads or computes them.
+            if attempt.asked_at is None and any(map(hit.is_mostly_within, self._undecided)):
+                return None
+            self._ask(attempt, hit, now)
+            if not attempt.must_load:
+                self._undecided.append(hit)
+                return None
+
+        end = hit.end if attempt.limit is None else min(max(attempt.limit, hit.first), hit.end)
+        attempt.declined_blocks = hit.end - end
+        return end
+
+    def _ask(self, attempt: Attempt, hit: SlowHit, now: float) -> None:
+        """Start the decision, or stop waiting for it. Other engines' forecasts need even a load that is certain."""
+        attempt.must_load |= not self._prefill.is_known
+        if attempt.asked_at is None:
+            attempt.asked_at = now
+            self._thread.submit(self._decide, attempt, hit)
+        elif now > attempt.asked_at + _ANSWER_TIMEOUT and not attempt.must_load:
+            attempt.must_load = True
+            log_failure(
+                "admitting a load", f"the node did not decide within {_ANSWER_TIMEOUT:g} s, so the hit is loaded"
+            )
+
+    def end_step(self) -> None:
+        self._undecided.clear()
+
+    def on_allocated(self, request: Request, loaded_tokens: int) -> LoadKey | None:
+        """Count the decision that vLLM has acted on. Returns the key of the load, if the node orders loads."""
+        attempt = self.attempt(request)
+        attempt.is_allocated = True
+        if attempt.declined_blocks:
+            self._metrics.add("declined_loads")
+            self._metrics.add("declined_tokens", attempt.declined_blocks * self._block_tokens)
+        elif loaded_tokens and (attempt.decision is not None or attempt.asked_at is not None):
+            self._metrics.add("admitted_loads")
+
+        if not loaded_tokens:
+            self.end(request)
+            return None
+
+        # A hit in memory gets a key too, because the node may evict its pages before the workers fetch them.
+        with self._lock:
+            return self._key_locked(attempt, loaded_tokens) if self._client.orders_loads else None
+
+    def end(self, request: Request) -> None:
+        """End a request's attempt, and free its place on the node in the background. Idempotent."""
+        with self._lock:
+            attempt = self._attempts.get(request.request_id)
+            if attempt is None or attempt.has_ended:
+                return
+            attempt.has_ended = True
+        if attempt.needs_end and attempt.key is not None:
+            self._thread.submit(self._client.end_load, attempt.key)
+
+    def on_finished(self, request: Request) -> None:
+        self.end(request)
+        with self._lock:
+            self._attempts.pop(request.request_id, None)
+
+    def _key_locked(self, attempt: Attempt, tokens: int) -> LoadKey:
+        if attempt.key is None:
+            rate = self._prefill.tokens_per_second if self._prefill.is_known else _TYPICAL_RATE
+            attempt.key = new_load_key(attempt.arrival, tokens / rate)
+        return attempt.key
+
+    # On the prefetch thread. It reads the requests' counters while vLLM changes them, which an estimate can tolerate.
+
+    def decide_early(self, attempt: Attempt, hit: SlowHit) -> int:
+        """Decide on a queued request's hit, and return the end of the blocks to prefetch."""
+        if attempt.decision is None and not self._follows_another(attempt, hit):
+            self._decide(attempt, hit)
+        if attempt.decision is None or attempt.has_ended:
+            return hit.first
+        return hit.end if attempt.limit is None else min(attempt.limit, hit.end)
+
+    def _follows_another(self, attempt: Attempt, hit: SlowHit) -> bool:
+        """Return whether another request is about to bring most of a hit into vLLM's own cache."""
+        decisions = (other.decision for other in self._ahead_of(attempt) if not other.request.num_output_tokens)
+        return any(decision is not None and hit.is_mostly_within(decision.hit) for decision in decisions)
+
+    def _decide(self, attempt: Attempt, hit: SlowHit) -> None:
+        with self._lock:
+            if attempt.decision is not None or attempt.has_ended:
+                return
+            key = self._key_locked(attempt, hit.blocks * self._block_tokens)
+            attempt.needs_end = True
+
+        try:
+            end = hit.admit(key, self._max_wait(attempt, hit))
+        except Exception as e:
+            log_failure("admitting a load", e)
+            end = hit.end
+        attempt.decision = _Decision(hit, end)
+
+    def _max_wait(self, attempt: Attempt, hit: SlowHit) -> float:
+        """Return the argument of `Client.admit_load`."""
+        if attempt.must_load or attempt.is_allocated or not self._prefill.is_known:
+            return 0
+        ahead = self._ahead_of(attempt)
+        queued_tokens = sum(map(self._tokens_to_compute, ahead))
+        loads = sum(other.decision is not None and other.limit is None and not other.has_ended for other in ahead)
+        rate = self._prefill.tokens_per_second
+        return max_wait(hit.blocks * self._block_tokens / rate, queued_tokens / rate, loads)
+
+    def _ahead_of(self, attempt: Attempt) -> list[Attempt]:
+        """Return the attempts of the other requests that vLLM may serve first, or that have their decision."""
+        with self._lock:
+            attempts = list(self._attempts.values())
+
+        ahead = []
+        is_earlier = True
+        for other in attempts:
+            is_settled = other.is_allocated or other.decision is not None
+            if other.request is attempt.request:
+                is_earlier = False
+            elif is_earlier or is_settled or other.request.priority < attempt.request.priority:
+                ahead.append(other)
+        return ahead
+
+    def _tokens_to_compute(self, attempt: Attempt) -> int:
+        request = attempt.request
+        cached_blocks = attempt.hit_end if attempt.limit is None else attempt.limit
+        computed = request.num_computed_tokens - request.num_in_flight_tokens  # includes a running load
+        return max(int(request.num_tokens - (computed if computed > 0 else cached_blocks * self._block_tokens)), 0)
