@@ -272,6 +272,9 @@ class Kvtier(System):
                     raise TimeoutError("a load did not finish")
             engine.wait_for_transfers = worker.wait_for_jobs if plan.saves or plan.audits else lambda: None
 
+        # These GPUs take no time, so their measured rate would decline hits. Without a rate, every hit loads at once.
+        scheduler._prefill.record = lambda *_: None
+
         engine.wait_attached()
         matcher.poll, worker.start_loads, loader._report = poll_until_answered, load_within_step, report_and_signal
 
