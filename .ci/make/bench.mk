@@ -2,7 +2,7 @@
 
 .PHONY: bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-sglang bench-plots \
 	gpu-check test-bench test-bench-record test-bench-scale test-bench-peers test-bench-vllm test-bench-cluster \
-	test-bench-sglang test-bench-plots bench-studies
+	test-bench-sglang test-bench-plots bench-studies bench-load test-bench-load
 
 # Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
 SCALE        ?= 1
@@ -30,15 +30,21 @@ bench-vllm: build $(ENGINES)/ready ## Compare kvtier with vLLM's own offloading 
 		bench/scripts/vllm_chat.py --json $(RESULTS)/vllm.json $(BENCHFLAGS)
 
 # PYTHONHASHSEED gives all engines the same block hashes. Further threads would only spin.
-BENCH_CLUSTER = PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEVEL=ERROR DO_NOT_TRACK=1 \
+BENCH_ENGINES = PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEVEL=ERROR DO_NOT_TRACK=1 \
 	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests/support:$(ENGINES)/lmcache:$(MOONCAKE) \
-	$(ENGINE_PYTHON) -m cluster
+	$(ENGINE_PYTHON)
 
 bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about two hours)
-	$(BENCH_CLUSTER) --json $(RESULTS)/cluster.json $(BENCHFLAGS)
+	$(BENCH_ENGINES) -m cluster --json $(RESULTS)/cluster.json $(BENCHFLAGS)
 
 bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes of one short run of bench-cluster
-	$(BENCH_CLUSTER) --check
+	$(BENCH_ENGINES) -m cluster --check
+
+bench-load: build $(ENGINES)/ready $(PLOTS)/ready ## Plot the time to first token against load, with simulated GPUs, disks and links (20 minutes)
+	$(GO) run ./internal/check/failpoint/overlay -throttled bin/throttled
+	$(GO) build -ldflags '$(LDFLAGS)' -overlay bin/throttled/overlay.json -o bin/throttled/ ./cmd/kvtier
+	$(BENCH_ENGINES) -m load --json $(RESULTS)/load.json $(BENCHFLAGS)
+	PYTHONPATH=bench/scripts $(PLOTS)/bin/python -m load.plots $(RESULTS)/load.json
 
 bench-sglang: build $(ENGINES)/ready ## Compare SGLang's prefill with kvtier and with HiCache (about half an hour)
 	OMP_NUM_THREADS=1 GOMAXPROCS=1 PYTHONPATH=bench/scripts:client/python/src:client/python/tests/support:$(ENGINES)/sglang \
@@ -112,6 +118,11 @@ test-bench-vllm: $(ENGINES)/ready
 test-bench-cluster: $(ENGINES)/ready
 	rm -f $(TINY)/results/cluster.json
 	$(RUN_TINY) bench-cluster BENCHFLAGS="--runs 1 --requests 20 $(TINY_CLUSTER_CASES:%='%')"
+
+# Every system, and every kind of scenario.
+test-bench-load: $(ENGINES)/ready
+	rm -f $(TINY)/results/load.json
+	$(RUN_TINY) bench-load BENCHFLAGS="'tiny-*'"
 
 # Every system, and every scenario.
 TINY_SGLANG_CASES := two-engines-disk/* windowed/kvtier-exclusive recurrent/write_back recurrent/kvtier-exclusive \

@@ -20,8 +20,11 @@ from typing import Any, NamedTuple
 import matplotlib.pyplot as plt
 from cluster import cases
 from hicache import cases as sglang_cases
+from load import plots as load_plots
+from load import report as load_report
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from results import format_table
 
 DOCS = Path(os.environ.get("KVTIER_DOCS", Path(__file__).parents[2] / "docs"))  # the tests work on a copy
 RESULTS = DOCS / "benchmarks"
@@ -99,6 +102,7 @@ class Results:
         self.kvtier, self.peers, self.vllm, self.sglang = (
             json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm", "sglang")
         )
+        self.load = load_report.read(RESULTS / "load.json")
         cluster = RESULTS / "cluster.json"
         self.cluster = json.loads(cluster.read_text()) if cluster.exists() else None
         if self.vllm["problems"]:
@@ -219,12 +223,6 @@ def format_range(values: Iterable[float], digits: int, unit: float = 1) -> str:
     ordered = sorted(values)
     low, high = (f"{value / unit:,.{digits}f}" for value in (ordered[0], ordered[-1]))
     return low if low == high else f"{low}–{high}"
-
-
-def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Format a Markdown table."""
-    first, *rest = ("| " + " | ".join(row) + " |" for row in (header, *rows))
-    return "\n".join([first, "|---" * len(header) + "|", *rest])
 
 
 def conditions_text(r: Results) -> str:
@@ -513,6 +511,10 @@ TABLES = CLUSTER_TABLES | {
     "sglang_verdicts": sglang_verdicts_table,
     "sglang_saved": lambda r: sglang_bytes_table(r, "Saved, MiB", ["saved_bytes"], 0),
     "sglang_memory": lambda r: sglang_bytes_table(r, "Pages in RAM + on disk, MiB", ["ram_bytes", "disk_bytes"], 1),
+    "load_conditions": lambda r: load_report.conditions_text(r.load),
+    "load_capacity": lambda r: load_report.capacity_table(r.load),
+    "load_agents": lambda r: load_report.agents_table(r.load),
+    "load_hits": lambda r: load_report.hits_table(r.load),
     "vllm": vllm_table,
     "peers": peers_table,
     "baselines": baselines_table,
@@ -657,6 +659,7 @@ def main() -> None:
     plots = PLOTS | CLUSTER_PLOTS if results.cluster else PLOTS
     for name, plot in plots.items():
         plot(results).savefig(RESULTS / f"{name}.png", dpi=110)
+    load_plots.draw(results.load, RESULTS)
 
     def render_table(marker: re.Match[str]) -> str:
         if marker[1] in CLUSTER_TABLES and not results.cluster:

@@ -1,4 +1,4 @@
-"""The format that all result files share."""
+"""The formats that all result files and tables share."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import os
 import platform
 import re
 import subprocess
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,3 +31,9 @@ def write(path: Path | None, result: dict[str, Any]) -> None:
     if path:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(result, indent=1) + "\n")
+
+
+def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format a Markdown table."""
+    first, *rest = ("| " + " | ".join(row) + " |" for row in (header, *rows))
+    return "\n".join([first, "|---" * len(header) + "|", *rest])

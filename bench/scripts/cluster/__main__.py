@@ -18,21 +18,16 @@ import fnmatch
 import importlib.metadata
 import itertools
 import json
-import multiprocessing
-import os
 import signal
 import sys
-import tempfile
 import time
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import agent_trace
 import results
-from stores import die_with_parent
 
-from cluster import replay, workload
+from cluster import child, replay, workload
 from cluster.cases import CASES, WINDOWS, Scenario
 
 GENERATED_SIZE_FACTOR = 1.4  # three servers need that much more space for the generated workload
@@ -50,14 +45,6 @@ MAX_PREFILL = 5.5  # over the minimum; it is about 3.7, against 3.1 for one idea
 MAX_DISK_WRITES = 1.5  # per saved byte; it is about 1.1, and far more if a node writes what it reads from peers
 
 
-def prepare_child(log: Path) -> None:
-    """Send the output of a run and its servers to the log."""
-    die_with_parent()
-    with log.open("a") as out:
-        os.dup2(out.fileno(), sys.stdout.fileno())
-        os.dup2(out.fileno(), sys.stderr.fileno())
-
-
 def peer_release(case: str) -> str | None:
     """Return the package and version that a case measures, or None for kvtier."""
     package = PACKAGES.get(case.partition("/")[2].partition("-")[0])
@@ -72,15 +59,8 @@ def measure(case: str, scenario: Scenario, window: int, trace: list[dict[str, An
     if peer := peer_release(case):
         conditions["peer"] = peer
 
-    # The disks are in memory too, so that their speed does not matter.
-    with tempfile.TemporaryDirectory(prefix="kvt", dir="/dev/shm") as directory:
-        log = Path(directory, "log")
-        try:
-            with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), prepare_child, (log,)) as child:
-                counts = child.submit(replay.run, system, scenario, requests, kvtier, Path(directory)).result()
-        except BaseException:
-            print(log.read_text(errors="replace")[-6000:], file=sys.stderr)
-            raise
+    with child.start(replay.run, system, scenario, requests, kvtier) as run:
+        counts = run.result()
 
     prefill = counts["prefill_tokens"] / counts["minimum_tokens"]
     seconds = round(time.monotonic() - started)

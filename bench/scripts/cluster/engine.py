@@ -83,6 +83,15 @@ def _block_ends(start: int, stop: int) -> range:
     return range(start // BLOCK * BLOCK + BLOCK - 1, stop, BLOCK)
 
 
+def write_model(directory: Path, max_tokens: int, heads: int, head_size: int) -> str:
+    """Write the configuration of a model without weights below directory, and return the model's path."""
+    model = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "max_position_embeddings": max_tokens}
+    model |= {"num_hidden_layers": 1, "num_attention_heads": heads, "hidden_size": heads * head_size}
+    (directory / "model").mkdir(exist_ok=True)
+    (directory / "model" / "config.json").write_text(json.dumps(model))
+    return str(directory / "model")
+
+
 class Engine(SimulatedEngine):
     """One server's engine. Any step raises WrongPageError if a hit has a wrong block."""
 
@@ -92,10 +101,7 @@ class Engine(SimulatedEngine):
         """Start the engine. connector has the fields of vLLM's KVTransferConfig that select and configure it."""
         head_size = scenario.page_bytes // BLOCK // 8  # a key and a value, in float32
         max_tokens = workload.MAX_PROMPT_TOKENS // workload.scale_of(scenario) + 2 * BLOCK
-        model = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "max_position_embeddings": max_tokens}
-        model |= {"num_hidden_layers": 1, "num_attention_heads": 1, "hidden_size": head_size}
-        (directory / "model").mkdir(exist_ok=True)
-        (directory / "model" / "config.json").write_text(json.dumps(model))
+        model = write_model(directory, max_tokens, 1, head_size)
 
         options = {
             "kv_transfer_config": {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"} | connector,
@@ -110,7 +116,7 @@ class Engine(SimulatedEngine):
 
         self.wait_for_transfers: Callable[[], None] = lambda: None  # a system may replace it
         self._decoded_tokens = 0
-        super().__init__(str(directory / "model"), "", layers, kv_heads=1, engine=options)
+        super().__init__(model, "", layers, kv_heads=1, engine=options)
         self.core.log_stats = self.scheduler.log_stats = False
 
     @property

@@ -23,9 +23,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import simple_cpu_offload_conn
 
 from cluster.cases import MODELS, MOONCAKE_WATERMARKS, Scenario
 from cluster.engine import Engine
+from cluster.nodes import Cluster, read_metrics, total
 from cluster.workload import scale_of
 from kvtier._integration import saver
-from kvtier._util.proxies import open_url
 from kvtier.vllm import windows
 
 DRAIN_TIMEOUT_SECONDS = 15 * 60
@@ -38,13 +38,6 @@ DECISION_METRICS = (
     "kvtier_tier_adopted_blocks_total",
     "kvtier_refetch_failures_total",
 )
-
-
-def read_metrics(address: str) -> Counter[str]:
-    """Return a server's Prometheus samples, by name and labels."""
-    with open_url(f"http://{address}/metrics", timeout=WAIT_SECONDS) as response:
-        samples = (line.rpartition(" ") for line in response.read().decode().splitlines() if line[:1].isalpha())
-        return Counter({name: float(value) for name, _, value in samples})
 
 
 def port_of(address: str) -> str:
@@ -180,7 +173,6 @@ class Kvtier(System):
 
     def __init__(self, scenario: Scenario, directory: Path, binary: str, disks: bool) -> None:
         super().__init__(scenario, directory)
-        self._binary = binary
         self._drain: subprocess.Popen[bytes] | None = None
         self._stopped_totals: Counter[str] = Counter()
         saver._RESERVE_TIMEOUT = WAIT_SECONDS / 4  # a busy machine must not look like a slow disk
@@ -197,49 +189,19 @@ class Kvtier(System):
         self.details["extra_ram_bytes"] = scenario.servers * ram if disks else 0
         self._held_metric = 'kvtier_tier_bytes{state="page",tier="%s"}' % ("nvme" if disks else "ram")
 
-        self._nodes = [self._describe(f"node-{i}") for i in range(scenario.servers)]
-        if len(self._nodes) == 1:
+        if scenario.servers == 1:
             self.turn_pause = 0
-        for node in self._nodes:
-            self._start(node)
-        self._wait_healthy()
-
-    def _describe(self, name: str) -> SimpleNamespace:
-        addresses = {flag: reserve_address() for flag in ("listen", "peer-listen", "gossip-listen", "http-listen")}
-        return SimpleNamespace(name=name, socket=self.directory / f"{name}.sock", addresses=addresses, process=None)
-
-    def _start(self, node: SimpleNamespace) -> None:
-        flags = [f"--name={node.name}", f"--socket={node.socket}", "--log-level=warn", *self._sizes]
-        flags += [f"--{flag}={address}" for flag, address in node.addresses.items()]
-        flags += [f"--fd-socket={node.socket}.fd", f"--dir={self.directory / node.name}"]
-        if len(self._nodes) > 1:
-            peers = [each.addresses["peer-listen"] for each in self._nodes if each.process and each is not node]
-            flags += [f"--join={','.join(peers)}" if peers else "--bootstrap"]
-            flags += ["--election-timeout=4s", "--peer-timeout=20s"]  # a busy machine must not look like a failure
-        node.process = self.spawn(self._binary, "serve", *flags)
-
-        def is_ready() -> bool:
-            if node.process.poll() is not None:
-                raise RuntimeError(f"{node.name} exited with code {node.process.returncode}")
-            http = node.addresses["http-listen"]
-            return accepts_connections(http) and bool(read_metrics(http)["kvtier_node_ready"])
-
-        wait_until(node.name, is_ready)
+        patience = ["--election-timeout=4s", "--peer-timeout=20s"]  # a busy machine must not look like a failure
+        self.cluster = Cluster(binary, directory, scenario.servers, self._sizes + patience)
 
     def _stop(self, node: SimpleNamespace) -> None:
-        metrics = read_metrics(node.addresses["http-listen"])
+        metrics = read_metrics(node.addresses["metrics-listen"])
         self._stopped_totals.update({name: value for name, value in metrics.items() if "_total" in name})
         node.process.terminate()
         node.process.wait(WAIT_SECONDS)
 
-    def _command(self, *words: str) -> list[str]:
-        return [self._binary, *words, f"--socket={self._nodes[0].socket}"]
-
-    def _wait_healthy(self) -> None:
-        subprocess.run(self._command("health", "--wait"), timeout=WAIT_SECONDS, check=True)
-
     def connector(self, server: int) -> dict[str, Any]:
-        socket = str(self._nodes[server].socket)
+        socket = str(self.cluster.nodes[server].socket)
         model = MODELS[self.scenario.model]
         staging_bytes = 2 * model.step_blocks * len(model.layers) * self.scenario.page_bytes
         timeouts = {"stall_timeout": WAIT_SECONDS, "fetch_timeout": WAIT_SECONDS}
@@ -279,12 +241,12 @@ class Kvtier(System):
         matcher.poll, worker.start_loads, loader._report = poll_until_answered, load_within_step, report_and_signal
 
     def restart(self, server: int) -> None:
-        self._stop(self._nodes[server])
-        self._start(self._nodes[server])
-        self._wait_healthy()
+        self._stop(self.cluster.nodes[server])
+        self.cluster.start(self.cluster.nodes[server])
+        self.cluster.wait_healthy()
 
     def start_drain(self, server: int) -> None:
-        command = self._command("drain", self._nodes[server].name, "--output=json")
+        command = self.cluster.command("drain", self.cluster.nodes[server].name, "--output=json")
         self._drain = self.spawn(*command, stdout=subprocess.PIPE)
 
     def remove(self, server: int) -> None:
@@ -292,7 +254,7 @@ class Kvtier(System):
         if self._drain.returncode:
             raise RuntimeError(f"kvtier drain exited with code {self._drain.returncode}: {output.decode()}")
         self.details["drain"] = json.loads(output)
-        self._stop(self._nodes.pop(server))
+        self._stop(self.cluster.nodes.pop(server))
 
     def engine_counts(self, engine: Engine) -> dict[str, int]:
         if engine.metric("audit_mismatches"):
@@ -305,18 +267,14 @@ class Kvtier(System):
         return counts
 
     def _metrics(self) -> Counter[str]:
-        return sum((read_metrics(node.addresses["http-listen"]) for node in self._nodes), self._stopped_totals)
+        return self.cluster.metrics() + self._stopped_totals
 
     def server_counts(self) -> dict[str, int]:
         metrics = self._metrics()
-
-        def total(prefix: str) -> int:
-            return int(sum(value for name, value in metrics.items() if name.startswith(prefix)))
-
         return {
-            "disk_written_bytes": total("kvtier_disk_written_bytes_total"),
-            "peer_read_bytes": total("kvtier_transport_received_bytes_total"),
-            "timeouts": total("kvtier_transport_timeouts_total"),
+            "disk_written_bytes": total(metrics, "kvtier_disk_written_bytes_total"),
+            "peer_read_bytes": total(metrics, "kvtier_transport_received_bytes_total"),
+            "timeouts": total(metrics, "kvtier_transport_timeouts_total"),
             **{name: int(value) for name, value in metrics.items() if name.startswith(DECISION_METRICS)},
         }
 
@@ -326,6 +284,10 @@ class Kvtier(System):
 
     def held_bytes(self) -> int:
         return int(self._metrics()[self._held_metric])
+
+    def close(self) -> None:
+        super().close()
+        self.cluster.close()
 
 
 class _PatientStore:

@@ -18,25 +18,20 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// DiskBytesPerSecond is the read speed of each emulated disk. Writes take no time.
-const DiskBytesPerSecond = 7e9
-
-// Disk delays reads as a disk of DiskBytesPerSecond would. The zero value is idle.
-type Disk struct {
-	mu        sync.Mutex
-	busyUntil time.Time
+var shared struct {
+	mu     sync.Mutex
+	buffer []byte
 }
 
-// Read waits until bufs would have been filled.
-func (d *Disk) Read(bufs [][]byte) {
-	d.mu.Lock()
-	wait := max(0, time.Until(d.busyUntil))
-	for _, b := range bufs {
-		wait += time.Duration(len(b)) * time.Second / DiskBytesPerSecond
+// Buffer returns n bytes that all callers share, and gets them from allocate if it has too few. Separate buffers
+// for pages would take real memory, because Go clears them.
+func Buffer(allocate func(int) []byte, n int) []byte {
+	shared.mu.Lock()
+	defer shared.mu.Unlock()
+	if len(shared.buffer) < n {
+		shared.buffer = allocate(n)
 	}
-	d.busyUntil = time.Now().Add(wait)
-	d.mu.Unlock()
-	time.Sleep(wait)
+	return shared.buffer[:n:n]
 }
 
 // Holds summarizes holds of the tier's lock. Times are the holder's CPU time.

@@ -1,7 +1,7 @@
 // Command overlay writes copies of the sources with failpoints injected, and an overlay.json for
 // the go command's -overlay flag. Run it from the repository root:
 //
-//	go run ./internal/check/failpoint/overlay [-hollow | -next | -simulation] OUTPUT_DIR
+//	go run ./internal/check/failpoint/overlay [-hollow | -throttled | -next | -simulation] OUTPUT_DIR
 package main
 
 import (
@@ -18,16 +18,20 @@ import (
 func main() {
 	log.SetFlags(0)
 	hollow := flag.Bool("hollow", false, "inject no failpoints, but remove the handling of page bytes")
+	throttled := flag.Bool("throttled", false, "like -hollow, but with a throttled link and limits for large pages")
 	next := flag.Bool("next", false, "imitate the next release, with new commands and formats")
 	simulation := flag.Bool("simulation", false, "also make Go's runtime deterministic, and let file I/O fail")
 	flag.Parse()
 	if flag.NArg() != 1 {
-		log.Fatal("usage: overlay [-hollow | -next | -simulation] OUTPUT_DIR")
+		log.Fatal("usage: overlay [-hollow | -throttled | -next | -simulation] OUTPUT_DIR")
 	}
 
 	selected := patches
 	if *hollow {
-		selected = hollowPatches
+		selected = slices.Concat(hollowPatches, scalePatches)
+	}
+	if *throttled {
+		selected = slices.Concat(hollowPatches, loadPatches)
 	}
 	if *next {
 		selected = nextPatches

@@ -11,7 +11,7 @@ import (
 func TestPatchesApply(t *testing.T) {
 	sources, err := applyPatches(
 		"../../../..",
-		slices.Concat(patches, hollowPatches, nextPatches, simulationPatches, plantedBugs),
+		slices.Concat(patches, hollowPatches, scalePatches, loadPatches, nextPatches, simulationPatches, plantedBugs),
 	)
 	if err != nil {
 		t.Fatal(err)

@@ -60,7 +60,7 @@ def recording(system: systems.Kvtier, engines: list[Any], path: Path) -> Iterato
         looked_up.append(set())
         observe_lookups(engine.connector_scheduler, looked_up[-1])
 
-    command = system._command("trace", "record", str(path), "--duration=1h")
+    command = system.cluster.command("trace", "record", str(path), "--duration=1h")
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         try:
             assert process.stderr.readline().startswith("recording")
@@ -235,7 +235,7 @@ def test_kimi_with_partial_blocks(tmp_path: Path) -> None:
 
     def run(system: systems.Kvtier, path: Path | None) -> int:
         with contextlib.ExitStack() as stack:
-            engines = [stack.enter_context(kimi_engine(tmp_path, node)) for node in system._nodes]
+            engines = [stack.enter_context(kimi_engine(tmp_path, node)) for node in system.cluster.nodes]
             for engine in engines:
                 engine.wait_attached()
             if path:
@@ -248,7 +248,7 @@ def test_kimi_with_partial_blocks(tmp_path: Path) -> None:
 def test_samples_that_hit_a_whole_prompt_have_a_line_each(tmp_path: Path) -> None:
     """Such a request finds its partial block with uncounted lookups, waits for another's load, and has two ranks."""
     prompt, trace = random.Random(1).choices(range(500), k=451), tmp_path / "trace.jsonl"
-    with three_nodes(_KIMI) as system, kimi_engine(tmp_path, system._nodes[1]) as engine:
+    with three_nodes(_KIMI) as system, kimi_engine(tmp_path, system.cluster.nodes[1]) as engine:
         engine.wait_attached()
         with recording(system, [engine], trace):
             assert engine.run(prompt) == [0]

@@ -1,0 +1,135 @@
+"""The simulated hardware, the systems and the scenarios. Sizes and rates are those of a real server."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+SYSTEMS = {
+    "none": "No cache",
+    "offloading": "vLLM's offloading",
+    "offloading-lazy": "vLLM's offloading, lazy",
+    "kvtier-ram": "kvtier, RAM only",
+    "kvtier-disk": "kvtier, with disks",
+}
+
+GB = 1e9
+
+# A token takes 320 KiB, as with Llama-70B. Large blocks and few ranks keep the number of pages, and thus the
+# benchmark's CPU time, low.
+BLOCK_TOKENS = 1024
+BLOCK_BYTES = BLOCK_TOKENS * (320 << 10)
+RANKS = 4
+PAGE_BYTES = BLOCK_BYTES // RANKS
+SHORT, MEDIUM, LONG = 8, 32, 128  # the blocks of a hit
+
+ENGINE_BLOCKS = 10 * LONG + 60  # ten long prompts, with their windows and suffixes
+RAM_BYTES = 1 << 40
+DISK_BYTES = 30 * 10**12
+
+PREFILL_RATE = 13_000  # tokens per second, of an engine
+STEP_TOKENS = 8192
+DECODE_RATE = 50  # tokens per second, of a request
+DECODE_STRIDE = 5  # the generated tokens that one step stands for, again to save CPU time
+COPY_RATE = 200 * GB  # between RAM and all GPUs of an engine, in each direction
+LINK_RATE = 12 * GB  # at which a node sends
+WRITE_RATE = 12 * GB  # of a server's disks
+
+# A system serves a number of agents if nine requests in ten have their first token within this many seconds.
+LATENCY_LIMIT = 5.0
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """The servers of a run."""
+
+    servers: int = 1
+    engine_servers: tuple[int, ...] = (0,)  # each engine's server
+    is_hybrid: bool = True  # the model also has a sliding window, so that an incomplete load is useless
+    read_rate: float = 25 * GB  # of a server's disks together
+    writes_take_time: bool = False  # in which the disks do not read
+    is_on_disk: bool = True  # the stored prompts have left RAM when the run starts
+    fault: str = ""  # strikes the first server during the first load: "hung-disk" or "frozen-node"
+    has_rival: bool = False  # another tenant on the last server reads from the first as much as it can
+
+
+@dataclass(frozen=True)
+class Burst(Scenario):
+    """Simultaneous hits on prompts that the first server stores."""
+
+    hits: int = 8
+    blocks: int = LONG
+    has_straggler: bool = False  # a short hit arrives a second later, and is reported by itself
+
+
+@dataclass(frozen=True)
+class Stream(Scenario):
+    """Hits on prompts that the first server stores. They arrive at random, whether or not earlier ones have ended."""
+
+    engine_servers: tuple[int, ...] = (0,) * 4
+    load: float = 2.0  # the bytes of the hits per second, relative to read_rate
+    lengths: tuple[int, ...] = (LONG,)  # equally likely
+    new_blocks: int = 1  # after each hit; they are computed and saved
+    seconds: float = 180
+
+
+@dataclass(frozen=True)
+class Agents(Scenario):
+    """Agents that each stay on one server, and send a request only after the reply to the last."""
+
+    servers: int = 3
+    engine_servers: tuple[int, ...] = (0, 1, 2)
+    is_hybrid: bool = False
+    writes_take_time: bool = True
+    is_on_disk: bool = False
+    agents: int = 0
+    lead_in: float = 30  # seconds before the counted ones
+    seconds: float = 150
+
+
+_MIXED = Stream(lengths=(SHORT, SHORT, MEDIUM, MEDIUM, LONG))
+_FROM_PEER = Burst(servers=2, engine_servers=(1,))
+MIXED = {f"mixed-{load:g}": replace(_MIXED, load=load) for load in (0.5, 0.9, 1.5, 2)}
+HITS = {
+    "burst": Burst(has_straggler=True),
+    **MIXED,
+    "long-1.5": Stream(load=1.5),
+    "long-dense-2": Stream(is_hybrid=False),
+    "long-one-engine-1.5": Stream(engine_servers=(0,), load=1.5, seconds=60),
+    "slow-5": Stream(read_rate=5 * GB, seconds=300),
+    "slow-5-one-engine": Stream(engine_servers=(0,), read_rate=5 * GB, seconds=100),
+    "slow-1-one-engine": Stream(engine_servers=(0,), read_rate=1 * GB, seconds=400),
+    "slow-1-one-hit": Burst(hits=1, read_rate=1 * GB),
+    "saves": replace(_MIXED, load=0.7, new_blocks=8, writes_take_time=True),
+    "peer-burst": replace(_FROM_PEER, is_on_disk=False),
+    "peer-overloaded": replace(_MIXED, servers=2, engine_servers=(0, 1, 0, 1), load=1.5),
+    "hostile-disk": Burst(has_rival=True),
+    "hostile-link": replace(_FROM_PEER, hits=4, is_on_disk=False, has_rival=True),
+    "hung-disk": Burst(fault="hung-disk"),
+    "hung-peer-disk": replace(_FROM_PEER, hits=3, fault="hung-disk"),
+    "frozen-peer": replace(_FROM_PEER, hits=1, is_on_disk=False, fault="frozen-node"),
+}
+AGENTS = {f"agents-{count}": Agents(agents=count) for count in range(12, 241, 12)}
+
+# These only show that the benchmark runs.
+TINY = {
+    "tiny-agents": Agents(agents=24, lead_in=0, seconds=10),
+    "tiny-stream": replace(HITS["peer-overloaded"], engine_servers=(0, 1), lengths=(SHORT,), seconds=1),
+    "tiny-faults": replace(HITS["hostile-disk"], hits=1, blocks=MEDIUM, has_straggler=True, fault="hung-disk"),
+}
+
+# A case is named SCENARIO/SYSTEM.
+SCENARIOS = HITS | AGENTS | TINY
+CASES = {
+    f"{name}/{system}": scenario
+    for name, scenario in SCENARIOS.items()
+    for system in (SYSTEMS if isinstance(scenario, Agents) else ("none", "kvtier-disk"))
+}
+
+# The default run has few points, so each system's lie around its limit.
+_SWEEP = {
+    "none": (24, 36, 48),
+    "offloading": (48, 96, 120),
+    "kvtier-ram": (48, 96, 120),
+    "kvtier-disk": (48, 96, 120, 144),
+}
+DEFAULT_CASES = [f"agents-{count}/{system}" for system, counts in _SWEEP.items() for count in counts] + ["burst/*"]

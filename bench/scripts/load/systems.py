@@ -1,0 +1,287 @@
+"""The caches below the engines. Each runs its real connector, and only the copies of page bytes are simulated."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cluster.nodes import Cluster, total
+from demo import WAIT_SECONDS, wait_for_blocks, wait_until
+from engine_vllm_child import transfer_config
+from vllm import SamplingParams
+from vllm.distributed.kv_transfer.kv_connector.v1 import simple_cpu_offload_connector
+from vllm.v1.request import Request
+
+import kvtier
+from kvtier._integration import blocks
+from kvtier.vllm import worker
+from kvtier.vllm.saves import RequestSaveState
+from load import cases, clock
+from load.cases import BLOCK_BYTES, BLOCK_TOKENS, Scenario
+from load.engine import Bus, Engine
+from load.workload import Turn
+
+FAULT_SECONDS = 0.5  # into the run
+RIVAL_READERS = 16
+RIVAL_BLOCKS = 16  # per fetch
+RIVAL_TIMEOUT = 2.0
+TOKENS = {"engines": "e" * 32, "rival": "r" * 32}  # by tenant
+
+
+class System:
+    """No cache but vLLM's own, in the GPUs' memory."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        self.scenario = scenario
+
+    def connector(self, server: int) -> dict[str, Any] | None:
+        """Return the KVTransferConfig fields for an engine on a server."""
+        return None
+
+    def attach(self, engine: Engine) -> None:
+        """Wait until a new engine can use the cache."""
+
+    def store(self, engine: Engine, server: int, turn: Turn) -> None:
+        """Give a server's cache one of the engine's prompts, before the run."""
+        if isinstance(self.scenario, cases.Agents):  # the other scenarios' prompts have left the GPUs
+            engine.is_timed = False
+            engine.finish(turn)
+            engine.is_timed = True
+
+    def throttle(self) -> None:
+        """Give the devices their rates, once the prompts are stored."""
+
+    def disturb(self) -> contextlib.AbstractContextManager[None]:
+        """Inject the scenario's fault and run its rival, until the block ends."""
+        return contextlib.nullcontext()
+
+    def counts(self, engines: list[Engine]) -> Counter[str]:
+        """Return the totals since the start."""
+        return Counter(prefill_tokens=sum(engine.prefill_tokens for engine in engines))
+
+    def close(self) -> None:
+        pass
+
+
+@dataclass
+class _CopyEvent:
+    """Stands in for the CUDA event after a copy."""
+
+    end: float
+
+    def query(self) -> bool:
+        return clock.now() >= self.end
+
+    def synchronize(self) -> None:
+        clock.sleep_until(self.end)
+
+
+class _OffloadingWorker(simple_cpu_offload_connector.SimpleCPUOffloadWorker):
+    """SimpleCPU's worker, with copies that only take time."""
+
+    is_timed = False
+
+    def register_kv_caches(self, kv_caches: Any) -> None:
+        self._to_gpu, self._from_gpu = Bus(), Bus()
+
+    def _copy(self, bus: Bus, pages: int) -> _CopyEvent:
+        return _CopyEvent(bus.enqueue(pages) if self.is_timed else clock.now())
+
+    def start_load_kv(self) -> None:
+        step = self._connector_metadata
+        if step.load_cpu_blocks:
+            self._load_events.append((step.load_event, self._copy(self._to_gpu, len(step.load_cpu_blocks))))
+
+    def wait_for_save(self) -> None:
+        step = self._connector_metadata
+        if step.store_gpu_blocks:
+            self._store_events.append((step.store_event, self._copy(self._from_gpu, len(step.store_gpu_blocks))))
+
+
+class Offloading(System):
+    """vLLM's SimpleCPUOffloadConnector, with all of a server's RAM. If lazy, it saves only what the GPUs evict."""
+
+    def __init__(self, scenario: Scenario, is_lazy: bool) -> None:
+        super().__init__(scenario)
+        self._is_lazy = is_lazy
+        simple_cpu_offload_connector.SimpleCPUOffloadWorker = _OffloadingWorker
+
+    def connector(self, server: int) -> dict[str, Any]:
+        return {
+            "kv_connector": "SimpleCPUOffloadConnector",
+            "kv_role": "kv_both",
+            "kv_connector_extra_config": {"cpu_bytes_to_use": cases.RAM_BYTES, "lazy_offload": self._is_lazy},
+        }
+
+    def throttle(self) -> None:
+        _OffloadingWorker.is_timed = True
+
+
+class _Copier(blocks.HostCopier):
+    """kvtier's copier, with copies that only take time."""
+
+    def __init__(self) -> None:
+        self._from_gpu = Bus()
+
+    def save(self, source: blocks.Blocks, ids: Any, addresses: Any) -> None:
+        clock.sleep_until(self._from_gpu.enqueue(len(ids)))
+
+    def load(self, target: blocks.Blocks, ids: Any, addresses: Any, on_device: bool = False) -> None:
+        # A rank has several copiers for loads, which share its bus.
+        clock.sleep_until(_buses_to_gpus.setdefault(id(target), Bus()).enqueue(len(ids)))
+
+
+_buses_to_gpus: dict[int, Bus] = {}
+
+
+class Kvtier(System):
+    """A node on each server, from the build that moves no page bytes; see internal/check/hollow."""
+
+    def __init__(self, scenario: Scenario, directory: Path, binary: str, has_disks: bool) -> None:
+        super().__init__(scenario)
+        blocks.HostCopier = _Copier
+        worker.Worker._check_copies = lambda *_: None
+
+        # The last two are what a node would choose on a server with many cores and such a link.
+        flags = [f"--ram={cases.RAM_BYTES}B", f"--nvme={cases.DISK_BYTES if has_disks else 0}B"]
+        flags += ["--peer-connections=4", f"--spill-bandwidth={cases.LINK_RATE / 8:.0f}B"]
+        if scenario.has_rival:
+            tenants = [{"name": name, "tokens": [{"secret": token}]} for name, token in TOKENS.items()]
+            (directory / "config.yaml").write_text(json.dumps({"tenants": tenants}))
+            flags += [f"--config={directory / 'config.yaml'}", "--insecure-listener=peer,gossip"]
+        self._cluster = Cluster(binary, directory, scenario.servers, flags)
+
+        self._has_disks = has_disks
+        self._token = TOKENS["engines"] if scenario.has_rival else ""
+        self._layout: Any = None
+        self._writers = [self._connect(server, self._token, 2 << 30) for server in range(scenario.servers)]
+        self._latest_hashes: list[bytes] = []
+        self._rival_prompts: list[list[bytes]] = []
+
+    def _connect(self, server: int, token: str, staging_bytes: int) -> kvtier.Client:
+        timeouts = {"stall_timeout": WAIT_SECONDS, "call_timeout": WAIT_SECONDS}
+        socket = str(self._cluster.nodes[server].socket)
+        return kvtier.Client(socket, token=token, staging_bytes=staging_bytes, **timeouts)
+
+    def connector(self, server: int) -> dict[str, Any]:
+        # Pages have no contents to audit or to check. Staging holds two batches of one block in each layer.
+        settings = {"audit": "off", "check_nan": False, "load_mode": "copy", "staging_bytes": 4 * cases.PAGE_BYTES}
+        config = transfer_config(str(self._cluster.nodes[server].socket), token=self._token, **settings)
+        for timeout in ("kvtier.stall_timeout", "kvtier.fetch_timeout"):
+            del config["kv_connector_extra_config"][timeout]  # the tests lengthen them
+        return config
+
+    def attach(self, engine: Engine) -> None:
+        engine.wait_attached()
+        self._layout = engine.connector_scheduler.link.layout
+
+    def store(self, engine: Engine, server: int, turn: Turn) -> None:
+        # An engine that computed the prompts in no time would mislead its connector, so a client writes them.
+        connector = engine.connector_scheduler
+        request = Request("", turn.prompt(), SamplingParams(), None, block_hasher=engine.core.request_block_hasher)
+        hashes = RequestSaveState(request, salt=connector._weights.salt(request)).hashes(0, len(turn.blocks))
+        if hashes:
+            self._write(self._writers[server], hashes)
+            self._latest_hashes = hashes
+
+    def _write(self, client: kvtier.Client, hashes: list[bytes]) -> None:
+        """Store what a hit on the whole prompt needs."""
+        ns = client.register(self._layout)
+        full_parts = sum(1 << i for i, part in enumerate(self._layout.parts) if not part.last_blocks)
+        options = {"durable": self._has_disks, "timeout": WAIT_SECONDS, "raise_on_failure": True}
+        client.write(ns, hashes, lambda *_: None, parts=full_parts, **options)
+        if self.scenario.is_hybrid:
+            client.write(ns, hashes[-1:], lambda *_: None, first_block=len(hashes) - 1, parent=hashes[-2], **options)
+        if self.scenario.is_on_disk:
+            client.demote(ns, hashes)
+
+    def _set_rates(self, server: int, read_rate: float) -> None:
+        node = self._cluster.nodes[server]
+        rates = {"read": read_rate, "send": cases.LINK_RATE}
+        if self.scenario.writes_take_time:
+            rates["write"] = cases.WRITE_RATE
+        file = Path(f"{node.socket}.rates")
+        file.write_text(json.dumps(rates))
+        node.process.send_signal(signal.SIGUSR2)
+        wait_until(f"the rates of {node.name}", lambda: not file.exists())
+
+    def throttle(self) -> None:
+        for server, writer in enumerate(self._writers):
+            wait_for_blocks(writer, writer.register(self._layout), self._latest_hashes)
+            writer.close()
+            self._set_rates(server, self.scenario.read_rate)
+
+        if self.scenario.has_rival:
+            with self._connect(0, TOKENS["rival"], 2 * BLOCK_BYTES) as client:
+                for reader in range(RIVAL_READERS):
+                    self._rival_prompts.append([bytes([1 + reader, i] * 16) for i in range(RIVAL_BLOCKS)])
+                    self._write(client, self._rival_prompts[-1])
+
+    def _read_as_rival(self, hashes: list[bytes], done: threading.Event) -> None:
+        """Fetch a prompt again and again, always more urgently than the engines."""
+        with self._connect(-1, TOKENS["rival"], 4096) as client:
+            ns = client.register(self._layout)
+            evict = client.demote if self.scenario.is_on_disk else client.drop
+            while not done.wait(0.05):
+                client.fetch(ns, hashes, timeout=RIVAL_TIMEOUT, force_load=True).release()
+                evict(ns, hashes)
+
+    def _inject_fault(self) -> None:
+        clock.sleep(FAULT_SECONDS)
+        if self.scenario.fault == "hung-disk":
+            self._set_rates(0, read_rate=1000)  # a page takes a day
+        elif self.scenario.fault == "frozen-node":
+            self._cluster.nodes[0].process.send_signal(signal.SIGSTOP)
+
+    @contextlib.contextmanager
+    def disturb(self) -> Iterator[None]:
+        done = threading.Event()
+        with ThreadPoolExecutor(RIVAL_READERS + 1) as threads:
+            jobs = [threads.submit(self._read_as_rival, hashes, done) for hashes in self._rival_prompts]
+            jobs.append(threads.submit(self._inject_fault))
+            try:
+                yield
+            finally:
+                done.set()
+                self._cluster.nodes[0].process.send_signal(signal.SIGCONT)
+            for job in jobs:
+                job.result()
+
+    def counts(self, engines: list[Engine]) -> Counter[str]:
+        counts = super().counts(engines)
+        names = ("loads", "failed_loads", "declined_loads", "failed_fetches", "wait_seconds", "hit_tokens")
+        names += ("copied_bytes", "saved_bytes", "skipped_blocks")
+        for engine in engines:
+            counts.update({name: engine.connector_scheduler.metrics.values.get(name, 0) for name in names})
+
+        windows = counts["loads"] if self.scenario.is_hybrid else 0
+        counts["used_bytes"] = (counts["hit_tokens"] // BLOCK_TOKENS + windows) * BLOCK_BYTES
+
+        metrics = self._cluster.metrics()
+        counts["disk_read_bytes"] = total(metrics, "kvtier_disk_read_bytes_total")
+        counts["disk_written_bytes"] = total(metrics, "kvtier_disk_written_bytes_total")
+        counts["peer_read_bytes"] = total(metrics, "kvtier_transport_received_bytes_total")
+        counts["wasted_prefetch_bytes"] = total(metrics, "kvtier_tier_prefetch_wasted_blocks_total") * BLOCK_BYTES
+        counts["dropped_writebacks"] = total(metrics, "kvtier_tier_dropped_writebacks_total")
+        return counts
+
+    def close(self) -> None:
+        self._cluster.close()
+
+
+def start(name: str, scenario: Scenario, binary: str, directory: Path) -> System:
+    """Start one of cases.SYSTEMS."""
+    product, _, variant = name.partition("-")
+    if product == "kvtier":
+        return Kvtier(scenario, directory, binary, has_disks=variant == "disk")
+    if product == "offloading":
+        return Offloading(scenario, is_lazy=variant == "lazy")
+    return System(scenario)

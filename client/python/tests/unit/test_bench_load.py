@@ -1,0 +1,70 @@
+"""Tests the clients of `make bench-load`, and the figures that it derives from a run."""
+
+from __future__ import annotations
+
+import pytest
+from launcher import ROOT
+
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(ROOT / "bench/scripts")
+    from load import cases, report, workload
+
+# Two interleaved conversations. Each has a turn every 20 s, which adds a block and takes 2 s to decode.
+TRACE = [
+    {
+        "timestamp": 20_000 * turn,
+        "input_length": (8 + turn) * cases.BLOCK_TOKENS + 5,
+        "output_length": 2 * cases.DECODE_RATE,
+        "hash_ids": [first_id + i for i in range(2 * (8 + turn) + 1)],
+    }
+    for turn in range(100)
+    for first_id in (0, 1000)
+]
+
+
+@pytest.mark.parametrize("name", ["mixed-0.9", "long-dense-2", "slow-5"])
+def test_a_stream_offers_its_load_in_distinct_hits(name: str) -> None:
+    scenario = cases.HITS[name]
+    clients = workload.build(scenario, 1, [])
+    stored = {block for client in clients for _, turn in client.history for block in turn.blocks}
+    requested = {block for client in clients for block in client.turns[0].blocks}
+
+    windows = len(clients) if scenario.is_hybrid else 0
+    rate = (len(stored) + windows) * cases.BLOCK_BYTES / scenario.seconds
+    assert rate == pytest.approx(scenario.load * scenario.read_rate, rel=0.02)
+    assert len(requested - stored) == len(clients) * scenario.new_blocks
+
+
+def test_agents_resume_conversations_of_their_own() -> None:
+    agents = workload.build(cases.Agents(agents=3), 1, TRACE)
+    assert [agent.engine for agent in agents] == [0, 1, 2]
+    assert len({agent.turns[0].blocks[0] for agent in agents}) == 3
+    for agent in agents:
+        ((age, previous),) = agent.history
+        assert previous.blocks == agent.turns[0].blocks[:-1]
+        assert age + agent.turns[0].pause == pytest.approx(20)
+        assert {turn.pause for turn in agent.turns[1:]} == {18}
+
+    assert workload.build(cases.Agents(agents=6), 1, TRACE)[:3] == agents
+
+
+@pytest.mark.parametrize(
+    ("latencies", "want"),
+    [((0.5, 1, 2), (24, 36)), ((0.5, 2, 0.5), (12, 24)), ((2, 2, 2), (None, 12)), ((0.5, 0.5, 0.5), (36, None))],
+)
+def test_capacity_ends_where_the_limit_is_first_exceeded(latencies: tuple[float, ...], want: object) -> None:
+    runs = {f"agents-{12 * i}/none": {"ttft_p90": each * cases.LATENCY_LIMIT} for i, each in enumerate(latencies, 1)}
+    assert report.capacity(report.sweep(runs, "none")) == want
+
+
+@pytest.mark.parametrize(
+    ("counts", "want"),
+    [
+        ({"disk_read_bytes": 60, "peer_read_bytes": 60}, 0),  # from a peer's disk
+        ({"disk_read_bytes": 80}, 0.25),
+        ({"scenario": {"agents": 1}, "copied_bytes": 100, "disk_read_bytes": 30, "wasted_prefetch_bytes": 20}, 0.5),
+    ],
+)
+def test_unused_reads(counts: dict[str, object], want: float) -> None:
+    run = {"used_bytes": 60, "copied_bytes": 60, "disk_read_bytes": 0, "peer_read_bytes": 0, "scenario": {}}
+    assert report.unused_share(run | counts) == want
