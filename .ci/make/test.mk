@@ -130,6 +130,7 @@ test-wheel: wheel
 SOAK ?= 20m
 
 soak: build-invariants ## Run a cluster under kills, pauses and partitions, and report its resource use over time
+	@! .ci/lacking $@ | sed 's/^/$@ needs /' | grep .
 	KVTIER_SOAK=$(SOAK) $(WITH_CHECKED_DAEMON) \
 		$(GO_TEST) -tags e2e,invariants -count=1 -timeout 24h -v -run TestSoak ./internal/e2e
 
@@ -144,4 +145,4 @@ FUZZTIME ?= 2m
 
 fuzz: ## Fuzz the gRPC services and the router API of a running node, for FUZZTIME each
 	$(GO) test -tags invariants ./server -run '^$$' -fuzz '^FuzzServices$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x
-	$(GO) test ./server -run '^$$' -fuzz '^FuzzRouterAPI$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x
+	$(GO) test -tags invariants ./server -run '^$$' -fuzz '^FuzzRouterAPI$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x

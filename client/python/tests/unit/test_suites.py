@@ -126,6 +126,17 @@ def test_result_is_not_kept_if_files_change_meanwhile(repository: None) -> None:
     assert run("unit") == "unit"
 
 
+def test_result_is_not_kept_if_files_change_after_the_shared_build(repository: None) -> None:
+    Path("bin/first").write_text("touch a/new.go")
+    run("locked", status=1)
+    assert "second" in run("locked")
+
+
+def test_refuses_to_run_if_make_ignores_errors(repository: None) -> None:
+    assert run("unit", status=1, MAKEFLAGS="ik") == ""
+    assert run("unit", MAKEFLAGS="k -- SUITES=ci") == "unit"
+
+
 def test_unlisted_target_uses_every_file(repository: None) -> None:
     assert run("unlisted") == "unlisted"
     shell("touch docs/unused.md")
