@@ -37,7 +37,10 @@ def main() -> None:
             "kv_connector_module_path": "kvtier.vllm",
             "kv_role": "kv_both",
             "kv_load_failure_policy": "recompute",
-            "kv_connector_extra_config": {"kvtier.endpoint": f"unix://{args.socket}"},
+            "kv_connector_extra_config": {
+                "kvtier.endpoint": f"unix://{args.socket}",
+                "kvtier.stall_timeout": 30,  # on a CPU, the model competes with the node
+            },
         },
     )
     extra_args = {"kv_transfer_params": {"kvtier": {"session": args.session, "ttl": 3600}}} if args.session else None

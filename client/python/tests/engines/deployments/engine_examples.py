@@ -54,16 +54,8 @@ def parse_answers(output: str) -> list[tuple[int, int, str]]:
     return [(int(hit), int(tokens), answer) for hit, tokens, answer in answers]
 
 
-def run_until_hit(script: str, node: Node, hit: int, **settings: str) -> list[tuple[int, int, str]]:
-    """Run a script up to three times, until its last answer has `hit` cached tokens.
-
-    On a busy machine, the client's circuit breaker can cause a miss.
-    """
-    for _ in range(3):
-        answers = parse_answers(run_script([str(EXAMPLES / script), f"--socket={node.socket}"], **settings))
-        if answers[-1][0] == hit:
-            break
-    return answers
+def run_example(script: str, node: Node, **settings: str) -> list[tuple[int, int, str]]:
+    return parse_answers(run_script([str(EXAMPLES / script), f"--socket={node.socket}"], **settings))
 
 
 @pytest.mark.rehearsal
@@ -80,7 +72,7 @@ def test_pretrained_model_output_is_unchanged_by_hits(node: Node) -> None:
 
     length = ids.shape[1]
     for hit in (0, (length - 1) // 32 * 32):
-        assert run_until_hit("transformers_prefix.py", node, hit) == [(hit, length, want.splitlines()[0])]
+        assert run_example("transformers_prefix.py", node) == [(hit, length, want.splitlines()[0])]
 
 
 class BlockedDownloads(http.server.BaseHTTPRequestHandler):
@@ -111,17 +103,14 @@ def test_random_weights_are_used_without_hub(node: Node, tmp_path: Path) -> None
     ((first_hit, length, answer),) = parse_answers(output)
     assert first_hit == 0
     cached_tokens = (length - 1) // 32 * 32
-    answers = run_until_hit("transformers_prefix.py", node, cached_tokens, **offline_env)
+    answers = run_example("transformers_prefix.py", node, **offline_env)
     assert answers == [(cached_tokens, length, answer)]
 
 
 def test_vllm(node: Node) -> None:
-    output = run_script([str(EXAMPLES / "vllm_prefix.py"), f"--socket={node.socket}"])
-    (first_hit, length, answer), second = parse_answers(output)
+    (first_hit, length, answer), second = run_example("vllm_prefix.py", node)
     assert first_hit == 0
     cached_tokens = (length - 1) // 128 * 128 - 128  # the last block is audited
-    if second[0] != cached_tokens:
-        second = run_until_hit("vllm_prefix.py", node, cached_tokens)[-1]
     assert second == (cached_tokens, length, answer)
 
 
