@@ -108,9 +108,9 @@ test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous relea
 	cp -r client/python/src $(UPGRADE)/python-current
 	$(GO) $(UPGRADE_BUILD) -tags invariants -o $(UPGRADE)/current ./cmd/kvtier
 	$(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE)
-	$(GO) $(UPGRADE_BUILD) -overlay $(UPGRADE)/overlay.json -o $(UPGRADE)/next ./cmd/kvtier
+	$(GO) $(UPGRADE_BUILD) -tags invariants -overlay $(UPGRADE)/overlay.json -o $(UPGRADE)/next ./cmd/kvtier
 	KVTIER_BIN=$(UPGRADE)/current KVTIER_UPGRADE=$(UPGRADE) KVTIER_PYTHON="$(CURDIR)/$(PYENV)/bin/python" \
-		$(GO_TEST) -tags e2e,upgrade -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./internal/e2e
+		$(GO_TEST) -tags e2e,upgrade,invariants -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./internal/e2e
 
 # Installs the client alone, and then the wheel with the command, in a clean environment with only their
 # declared dependencies.
