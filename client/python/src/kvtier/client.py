@@ -366,6 +366,11 @@ class Client:
         """
         self._reconnector.wait_ready(timeout)
 
+    def _seconds_since_stall(self) -> float:
+        """Return how long ago the node was last found hung, or infinity if it never was or the connection is lost."""
+        conn = self._reconnector.conn
+        return time.monotonic() - conn.tripped_at if conn is not None and conn.error is None else math.inf
+
     def close(self) -> None:
         """Disconnect and end all leases, reservations and prefetches. Idempotent.
 

@@ -27,7 +27,9 @@ from kvtier.errors import InvalidError, NotFoundError, UnavailableError
 from kvtier.lease import Lease
 from kvtier.types import LoadKey, Namespace, Reason, Tier, pack_hashes
 
-_MAX_RETRY_DELAY = 0.25  # seconds, while the node has too many waiting fetches
+_MIN_RETRY_DELAY = 0.01  # seconds
+_MAX_RETRY_DELAY = 0.25
+_MAX_NODE_PAUSE = 3.0  # beyond stall_timeout; a shorter silence of the node must not discard all queued loads
 _MIN_TIMEOUT = 0.001  # of an overdue load's last fetch; with 0, the node would not report why it missed
 
 
@@ -231,7 +233,7 @@ class Loader:
                 if row < end:
                     break
         except UnavailableError as e:
-            if e.retry_after is None:  # otherwise the next stage tries again
+            if not self._is_transient(load, e):  # otherwise the next stage tries again
                 raise
 
         if load.complete:
@@ -349,10 +351,10 @@ class Loader:
     def _fetch(
         self, load: Load, ns: Namespace, parts: int, row: int, tier: Tier, timeout: float, windowed: bool
     ) -> Lease:
-        """Fetch a run from `row` on. While the node has too many waiting fetches, try again within the timeout."""
+        """Fetch a run from `row` on. After a transient error, try again within the timeout."""
         deadline = time.monotonic() + timeout
         turn = self._turn(load)
-        delay = 0.0
+        delay = _MIN_RETRY_DELAY
         while not (timeout and load.is_cancelled):
             try:
                 lease = self._link.client.fetch(
@@ -367,10 +369,10 @@ class Loader:
                     load=turn.key if turn and timeout else None,
                 )
             except UnavailableError as e:
-                if e.retry_after is None or time.monotonic() + e.retry_after >= deadline:
+                if not self._is_transient(load, e) or time.monotonic() + delay >= deadline:
                     raise
-                delay = min(max(2 * delay, e.retry_after), _MAX_RETRY_DELAY)
                 time.sleep(delay)
+                delay = min(2 * delay, _MAX_RETRY_DELAY)
                 timeout = max(deadline - time.monotonic(), _MIN_TIMEOUT)
                 continue
 
@@ -379,6 +381,12 @@ class Loader:
                 load.is_cancelled = True
             return lease
         raise NotFoundError("the load was cancelled")
+
+    def _is_transient(self, load: Load, error: UnavailableError) -> bool:
+        """Return whether the node has too many waiting fetches, or has only paused while the load is queued."""
+        is_queued = self._turn(load) is not None and not load.job.in_memory
+        may_be_pause = self._link.client._seconds_since_stall() < _MAX_NODE_PAUSE
+        return error.retry_after is not None or (is_queued and may_be_pause)
 
     def _locate_pages(self, load: Load, shard: Shard, row: int, lease: Lease) -> tuple[Int64Array, Int64Array]:
         """Return the missing rows that a lease from `row` on has pages for, and the pages' addresses."""

@@ -137,6 +137,7 @@ class Connection:
         self._stall_timeout = timeouts.stall  # connect_remote adds the round-trip time
         self.error: KvtierError | None = None
         self.breaker_open = False
+        self.tripped_at = -math.inf  # monotonic time at which the breaker last opened
         self.attachment = b""
         self.tenant = ""
         self.node = b""
@@ -600,6 +601,7 @@ class Connection:
             self._ping()
         elif action is BreakerAction.TRIP:
             log.warning("node is not responding; calls fail until it recovers")
+            self.tripped_at = time.monotonic()
             self.breaker_open = True
             self.mux.fail_all(
                 UnavailableError(f"the node was silent for {self._stall_timeout * 1000:.0f} ms"), closing=False

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _ANSWER_TIMEOUT = 1.0  # seconds; without a decision by then, the hit is loaded
 _MAX_GROWTH = 2  # a hit that has grown by more than this factor since its decision counts as a new one
+_MAX_REVISIONS = 3  # per admission; vLLM may evict more of a prefix in each step that the request waits
 _TYPICAL_RATE = 10_000.0  # tokens per second; ranks the loads of an engine that has not measured its own rate
 
 
@@ -58,6 +59,13 @@ class _Decision:
     def is_declined(self) -> bool:
         return self.end < self.hit.end
 
+    def applies_to(self, hit: SlowHit) -> bool:
+        """Return whether the decision still holds for a request's present hit."""
+        # The node has not seen the blocks that vLLM has evicted since. They may be in memory or under a grant.
+        if self.is_declined and hit.first < self.hit.first:
+            return False
+        return hit.blocks <= _MAX_GROWTH * self.hit.blocks
+
 
 @dataclass(eq=False)
 class Attempt:
@@ -67,7 +75,9 @@ class Attempt:
     arrival: float = field(default_factory=time.time)
 
     # Written by the scheduler thread.
-    must_load: bool = False  # it is a handover, or the scheduler has gone ahead without a decision
+    handover_end: int = 0  # a hit within these blocks is a handover
+    revisions: int = 0  # earlier decisions that the request's hit has outgrown
+    must_load: bool = False  # the scheduler goes ahead whatever the decision
     asked_at: float | None = None  # monotonic time at which the scheduler first needed the decision
     declined_blocks: int = 0  # that the latest answer to vLLM has left out
     is_allocated: bool = False
@@ -107,7 +117,7 @@ class Admitter:
         """Return a request's attempt, and begin one if it has none that is open."""
         attempt = self._attempts.get(request.request_id)
         if attempt is None or attempt.has_ended:
-            attempt = Attempt(request) if attempt is None else Attempt(request, attempt.arrival)
+            attempt = Attempt(request) if attempt is None else Attempt(request, attempt.arrival, attempt.handover_end)
             with self._lock:
                 self._attempts[request.request_id] = attempt
         return attempt
@@ -118,16 +128,16 @@ class Admitter:
         attempt.hit_end = end
         attempt.declined_blocks = 0
 
-    def poll(self, request: Request, hit: SlowHit, is_handover: bool, now: float) -> int | None:
+    def poll(self, request: Request, hit: SlowHit, now: float) -> int | None:
         """Return the end of the blocks to load, or None while that is not decided."""
         attempt = self.attempt(request)
-        if attempt.decision is not None and hit.blocks > _MAX_GROWTH * attempt.decision.hit.blocks:
-            self.end(request)
-            self.on_matched(request, hit.end)
-            attempt = self.attempt(request)
+        decision = attempt.decision
+        if decision is not None and not attempt.must_load and not decision.applies_to(hit):
+            attempt = self._revise(attempt, hit)
+            decision = None
 
-        attempt.must_load |= is_handover
-        if attempt.decision is None:
+        attempt.must_load |= hit.end <= attempt.handover_end
+        if decision is None:
             # Parallel samples will share the first one's blocks, whether it loads or computes them.
             if attempt.asked_at is None and any(map(hit.is_mostly_within, self._undecided)):
                 return None
@@ -139,6 +149,14 @@ class Admitter:
         end = hit.end if attempt.limit is None else min(max(attempt.limit, hit.first), hit.end)
         attempt.declined_blocks = hit.end - end
         return end
+
+    def _revise(self, outdated: Attempt, hit: SlowHit) -> Attempt:
+        self.end(outdated.request)
+        attempt = self.attempt(outdated.request)
+        attempt.hit_end = hit.end
+        attempt.revisions = outdated.revisions + 1
+        attempt.must_load = attempt.revisions > _MAX_REVISIONS
+        return attempt
 
     def _ask(self, attempt: Attempt, hit: SlowHit, now: float) -> None:
         """Start the decision, or stop waiting for it. Other engines' forecasts need even a load that is certain."""
@@ -225,7 +243,8 @@ class Admitter:
 
     def _max_wait(self, attempt: Attempt, hit: SlowHit) -> float:
         """Return the argument of `Client.admit_load`."""
-        if attempt.must_load or attempt.is_allocated or not self._prefill.is_known:
+        is_certain = attempt.must_load or attempt.is_allocated or hit.end <= attempt.handover_end
+        if is_certain or not self._prefill.is_known:
             return 0
         ahead = self._ahead_of(attempt)
         queued_tokens = sum(map(self._tokens_to_compute, ahead))

@@ -15,6 +15,7 @@ _MIN_TIMEOUT = 2.0  # seconds
 _MAX_TIMEOUT = 60.0
 _ASSUMED_RATE = 1000.0  # tokens per second before the first sample; low, so that a restarted engine loads
 _MIN_SAMPLE_TOKENS = 256  # a shorter prefill mostly measures the overhead of a step
+_FULL_STEP = 7 / 8  # of the token budget; such a step is a sample however small the budget is
 _MEMORY = 30.0  # seconds of prefill after which a sample's weight has fallen to 1/e
 _MAX_SLOWDOWN = 4  # of a sample against the average; a slower one probably includes a pause of the engine
 
@@ -76,7 +77,7 @@ class PrefillTimer:
 
     def __init__(self, rate: PrefillRate, max_step_tokens: int) -> None:
         self._rate = rate
-        self._min_tokens = min(_MIN_SAMPLE_TOKENS, math.ceil(max_step_tokens / 2))
+        self._min_tokens = min(_MIN_SAMPLE_TOKENS, math.ceil(max_step_tokens * _FULL_STEP))
         self._in_flight: deque[_Step] = deque()
         self._sampled_until = 0.0
 

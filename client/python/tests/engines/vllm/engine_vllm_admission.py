@@ -168,12 +168,29 @@ def test_hit_that_leaves_ram_while_it_is_queued_is_decided(rig: Rig, node: Node)
     assert finish(engine, request) == [0]
 
 
-def test_handover_forces_a_load_but_a_lifetime_does_not(rig: Rig, node: Node) -> None:
+@pytest.mark.parametrize(("model", "hit"), [("dense", 4 * BLOCK), ("window", 0)])
+def test_decline_is_revised_if_vllm_evicts_its_prefix(rig: Rig, node: Node, model: str, hit: int) -> None:
+    engine = rig.start(node, model, settings=SETTINGS, max_num_seqs=1)
+    engine.store(PROMPTS[0])
+    engine.hits(engine.send(PROMPTS[0][: 4 * BLOCK + 1], params={"kvtier": {"store": False}}))
+    engine.move_to_disk(first=4)
+    rig.forecast = lambda: math.inf
+    engine.send(text(5), 20)
+    request = engine.send(PROMPTS[0])
+    engine.step_until(lambda: rig.max_waits)
+
+    engine.pool.evict_blocks(set(range(engine.pool.num_gpu_blocks)))
+    assert engine.hits(request) == [hit]
+    assert (len(rig.max_waits), engine.metric("failed_loads")) == (2, 0)
+
+
+@pytest.mark.parametrize(("blocks", "hit"), [(10, HIT), (2, 0), (0, 0)])
+def test_handover_forces_a_load_but_a_lifetime_does_not(rig: Rig, node: Node, blocks: int, hit: int) -> None:
     engine = start_with_hits(rig, node, 2)
     rig.forecast = lambda: math.inf
     link = engine.connector_scheduler.link
-    params = Handover(link.client.node.hex(), link.fingerprint(), HIT // BLOCK).to_params()
-    assert engine.hits(engine.send(PROMPTS[0], params=params), engine.send(PROMPTS[1], lifetime=60)) == [HIT, 0]
+    params = Handover(link.client.node.hex(), link.fingerprint(), blocks).to_params()
+    assert engine.hits(engine.send(PROMPTS[0], params=params), engine.send(PROMPTS[1], lifetime=60)) == [hit, 0]
 
 
 @pytest.mark.parametrize("doubt", ["unknown rate", "failed call", "slow call"])
@@ -255,15 +272,13 @@ def test_refused_fetch_is_retried(rig: Rig, node: Node, monkeypatch: pytest.Monk
 class PeerHits:
     """An engine with real threads, whose hits are on a peer. Freezing the peer makes their loads wait."""
 
-    def __init__(
-        self, start: Start, nodes: Nodes, prompts: list[list[int]], model: list[Layer], **settings: Any
-    ) -> None:
+    def __init__(self, start: Start, nodes: Nodes, prompts: list[list[int]], **settings: Any) -> None:
         self.peer = start_session_node(nodes, name="peer", peer_timeout="1m")
         self.node = nodes(name="local", join=self.peer.peers, peer_timeout="1m", **CLUSTER)
         options = {"max_num_seqs": 128, "num_gpu_blocks_override": 300}
-        writer = start(self.peer, model, engine=options)
+        writer = start(self.peer, [Layer()], engine=options)
         writer.run(*prompts, new=1)
-        self.engine = start(self.node, model, engine=options, **{"fetch_timeout": None} | settings)
+        self.engine = start(self.node, [Layer()], engine=options, **{"fetch_timeout": 400} | settings)
         self.link = self.engine.connector_scheduler.link
         for request in writer.requests.values():
             self.await_tier(request.block_hashes, kvtier.Tier.REMOTE)
@@ -278,7 +293,7 @@ class PeerHits:
 def test_waiting_load_ends_early(
     start: Start, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, load_mode: str, event: str
 ) -> None:
-    hits = PeerHits(start, nodes, PROMPTS[:1], [Layer()], load_mode=load_mode, stall_timeout=5, fetch_timeout=400)
+    hits = PeerHits(start, nodes, PROMPTS[:1], load_mode=load_mode, stall_timeout=5)
     engine, fetches = hits.engine, record(monkeypatch, "fetch")
 
     # The worker must free its place by itself, as it does when its node is not the scheduler's.
@@ -304,9 +319,25 @@ def test_waiting_load_ends_early(
     assert (engine.metric("loads"), engine.metric("failed_loads")) == (0, 0)
 
 
+def test_waiting_load_survives_a_pause_of_the_node(start: Start, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvtier._integration.loader._MAX_NODE_PAUSE", 60)
+    hits = PeerHits(start, nodes, PROMPTS[:1], stall_timeout=5)
+    engine, fetches = hits.engine, record(monkeypatch, "fetch")
+    hits.peer.freeze()
+    engine.add(PROMPTS[0])
+    engine.step_until(lambda: waiting(fetches))
+
+    hits.node.freeze()
+    eventually("the breaker to open", lambda: not engine.workers[0].connector.worker.link.client.attached)
+    hits.node.thaw()
+    hits.peer.thaw()
+    engine.drain()
+    assert (engine.metric("hit_tokens"), engine.metric("failed_loads")) == (HIT, 0)
+
+
 def test_stalled_loads_delay_no_load_from_a_disk(start: Start, nodes: Nodes) -> None:
     prompts = [text(BLOCK + 1, seed) for seed in range(10, 80)]
-    hits = PeerHits(start, nodes, prompts, [Layer()], load_mode="copy", prefill_rate=1, fetch_timeout=400)
+    hits = PeerHits(start, nodes, prompts, load_mode="copy", prefill_rate=1)
     engine = hits.engine
     engine.run(PROMPTS[0])
     engine.clear_vllm_cache()

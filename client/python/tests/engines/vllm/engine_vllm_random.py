@@ -243,7 +243,7 @@ class Traffic:
 
     def abort_waiting_loads(self, engine: SteppedEngine) -> None:
         for name, load in list(engine.connector_scheduler._loads.items()):
-            if not load.job.in_memory and self.rng.random() < 0.3:
+            if not load.job.in_memory and self.rng.random() < 0.5:
                 engine.core.abort_requests([name])
                 self.aborted_loads += 1
 
