@@ -37,8 +37,8 @@ type Admission struct {
 // the leading blocks that are in memory or have a grant. Later forecasts count the admitted bytes until they have
 // been read, or until EndLoad or RemoveEngine.
 //
-// It uses the request's Namespace, Hashes, FirstBlock, Parts, Engine and Load. It pins nothing, and waits only for
-// Peers.Forecast. It returns the errors of Lookup.
+// It uses the request's Namespace, Hashes, FirstBlock, Parts, NUMANodes, Engine and Load. It leaves nothing pinned,
+// and waits for less than half a second. It returns the errors of Lookup.
 func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait time.Duration) (Admission, error) {
 	if req.Load.ID == 0 {
 		return Admission{}, fmt.Errorf("a load needs an id other than 0: %w", paging.ErrInvalid)
@@ -55,6 +55,9 @@ func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait tim
 
 	reads := f.planReadsLocked(ctx)
 	certainRows := f.planLocked(max(reads.firstRow, f.grantedRowsLocked(f.plannedRows)))
+	if maxWait > 0 && certainRows < f.plannedRows {
+		f.tryDisksLocked(reads, maxWait)
+	}
 	if h.lifecycle.closed { // the lock may have been released
 		return Admission{}, paging.ErrClosed
 	}
@@ -124,9 +127,9 @@ type readPlan struct {
 	spanRows int
 	spans    [forecastSpans]readSpan
 
-	bytes     bytesBySource            // of all spans
-	rows      map[readSource][]int32   // in ascending order
-	peerWaits map[PeerID]time.Duration // what each peer expects for its disks
+	bytes    bytesBySource                // of all spans
+	rows     map[readSource][]int32       // in ascending order
+	minWaits map[readSource]time.Duration // what a peer expects for its disks, or a trial for a local one
 }
 
 // readSpan is the reads of consecutive rows.
@@ -175,6 +178,7 @@ func (f *fetch) planReadsLocked(ctx context.Context) *readPlan {
 		spanRows: max(1, (f.plannedRows+forecastSpans-1)/forecastSpans),
 		bytes:    bytesBySource{},
 		rows:     map[readSource][]int32{},
+		minWaits: map[readSource]time.Duration{},
 	}
 
 	var remote []remoteRow
@@ -224,7 +228,9 @@ func (f *fetch) planRemoteReads(ctx context.Context, plan *readPlan, remote []re
 	}
 
 	forecast := f.h.cfg.Peers.Forecast(ctx, f.req.Namespace, hashes, f.req.Load.Due)
-	plan.peerWaits = forecast.Waits
+	for peer, wait := range forecast.Waits {
+		plan.minWaits[readSource{peer: peer}] = wait
+	}
 	for i, peer := range forecast.Holders {
 		if peer != (PeerID{}) {
 			plan.add(remote[i].row, readSource{peer: peer}, remote[i].bytes)
@@ -278,11 +284,9 @@ func (f *fetch) markShared(reads *readPlan, other *chainSample) {
 // that load's own bytes. It marks the spans of reads that are among them.
 func (f *fetch) bytesAheadLocked(reads *readPlan) bytesBySource {
 	ahead := bytesBySource{}
-	for _, load := range f.ns.tenant.loads.admitted {
-		if !load.due.After(f.req.Load.Due) {
-			ahead.add(load.unread)
-			f.markShared(reads, &load.chain)
-		}
+	for _, load := range f.ns.tenant.loads.aheadOf(&f.req, time.Now()) {
+		ahead.add(load.unread)
+		f.markShared(reads, &load.chain)
 	}
 
 	// A fetch without a load, such as that of an older client, takes turns with each rank.
@@ -313,15 +317,19 @@ func (f *fetch) longestWaitLocked(
 			latency, transfer := f.h.cfg.Store.Estimate(len(reads.rows[from]), bytes)
 			wait = latency + transfer
 		} else if rate := f.ns.tenant.loads.rates[from].bytesPerSecond(now); rate > 0 {
-			seconds := min(float64(bytes)/rate, maxForecast.Seconds())
-			wait = time.Duration(seconds * float64(time.Second))
+			wait = timeToRead(bytes, rate)
 		}
 
 		// The rate from a peer includes past waits for its disks, so adding the present one would count it twice.
-		wait = max(wait, reads.peerWaits[from.peer])
+		wait = max(wait, reads.minWaits[from])
 		if wait > longest {
 			slowest, longest = from, wait
 		}
 	}
 	return slowest, longest
+}
+
+func timeToRead(bytes int64, bytesPerSecond float64) time.Duration {
+	seconds := min(float64(bytes)/bytesPerSecond, maxForecast.Seconds())
+	return time.Duration(seconds * float64(time.Second))
 }

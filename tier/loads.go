@@ -24,6 +24,9 @@ const (
 	maxAdmittedLoads = 1024
 	maxLoadLifetime  = 10 * time.Minute
 
+	// maxLoadPause covers the time from a load's admission to its first fetch, and from one window to the next.
+	maxLoadPause = 2 * time.Second
+
 	// maxEndedLoads is how many of a tenant's ended loads are remembered.
 	maxEndedLoads = 4096
 )
@@ -42,11 +45,12 @@ type loadTable struct {
 
 // admittedLoad is a load whose bytes count towards the forecasts of those that are due later.
 type admittedLoad struct {
-	due     time.Time
-	engine  EngineID // the load is forgotten when this engine detaches
-	expires time.Time
-	unread  bytesBySource
-	chain   chainSample // of its latest admission
+	due      time.Time
+	engine   EngineID // the load is forgotten when this engine detaches
+	expires  time.Time
+	activeAt time.Time // when it was last admitted, or seen with a reader
+	unread   bytesBySource
+	chain    chainSample // of its latest admission
 
 	lastRead *transfer // the latest that was deducted from unread
 }
@@ -107,6 +111,7 @@ func (t *loadTable) admit(req *FetchRequest, chain chainSample, bytes bytesBySou
 		}
 	}
 
+	t.admitted[id].activeAt = now
 	t.admitted[id].chain = chain
 	t.admitted[id].unread.add(bytes)
 }
@@ -136,7 +141,32 @@ func (t *loadTable) addReader(f *fetch, cancel context.CancelFunc) {
 	}
 }
 
-func (t *loadTable) removeReader(f *fetch) { delete(t.readers, f) }
+func (t *loadTable) removeReader(f *fetch) {
+	t.markActive(f, time.Now())
+	delete(t.readers, f)
+}
+
+func (t *loadTable) markActive(reader *fetch, now time.Time) {
+	if load := t.admitted[reader.req.Load.ID]; load != nil {
+		load.activeAt = now
+	}
+}
+
+// aheadOf returns the admitted loads that the load of req would wait for.
+func (t *loadTable) aheadOf(req *FetchRequest, now time.Time) (ahead []*admittedLoad) {
+	for f := range t.readers {
+		t.markActive(f, now)
+	}
+
+	for _, load := range t.admitted {
+		// A load that nothing reads for is waiting for room in its engine. It delays only that engine's later loads.
+		competes := load.engine == req.Engine || now.Sub(load.activeAt) <= maxLoadPause
+		if competes && !load.due.After(req.Load.Due) {
+			ahead = append(ahead, load)
+		}
+	}
+	return ahead
+}
 
 // belongsToLoad reports whether the fetch waits for the turn of a load.
 func (f *fetch) belongsToLoad() bool { return f.req.Load.ID != 0 }

@@ -2,6 +2,7 @@ package tier_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -13,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
 	"github.com/kvtier/kvtier/tier/storage"
+	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
 // These tests cover the admission and the order of loads, in fake time. A hit has hitBlocks blocks on two ranks, and
@@ -170,6 +172,17 @@ func TestForecastCountsTheEarlierLoads(t *testing.T) {
 		cache.EndLoad("another tenant", 3)
 		cache.EndLoad(cache.ns.Tenant, 2)
 		expect("after an abort", 5, time.Hour, 2)
+
+		otherEngine := *cache
+		otherEngine.write.Engine = cache.AddEngine()
+		for _, want := range []int{2, 1} { // nothing reads for the remaining load
+			if got := otherEngine.hitsUntil(5, time.Hour); got != want {
+				t.Errorf("another engine's forecast is %d hits, want %d", got, want)
+			}
+			time.Sleep(3 * time.Second)
+		}
+		expect("behind the engine's own paused load", 5, time.Hour, 2)
+
 		cache.RemoveEngine(cache.write.Engine)
 		cache.Tick()
 		expect("after the engine has gone", 5, time.Hour, 1)
@@ -203,6 +216,65 @@ func TestDeclinedLoadsMeasureTheirSource(t *testing.T) {
 		isDeclined()
 		if isDeclined() {
 			t.Error("the second load after the disk's recovery was declined")
+		}
+	})
+}
+
+func TestFirstLargeHitTriesTheDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const bytes = hitBlocks * 2 * mib
+		disk := newFakeDisk(2 * bytes)
+		cache := openCache(t, singlePartNamespace(2*mib), 2*bytes, tier.Config{}, disk)
+		cache.putAndDemote(promptHashes(1, hitBlocks))
+
+		for _, seconds := range []int64{1, 16} { // that the disk needs for the hit
+			limitReads(disk, bytes/seconds)
+			before := disk.Loads.Load()
+			got := cache.admit(1, dueIn(1, 0), 2*time.Second)
+			if pages := disk.Loads.Load() - before; got.Declined != (seconds > 2) || pages > 3 {
+				t.Errorf("with a load of %d s: got %+v after reading %d pages", seconds, got, pages)
+			}
+			time.Sleep(2 * time.Minute)
+			cache.demoteFromRAM(promptHashes(1, hitBlocks))
+		}
+	})
+}
+
+func TestGrantForcesALoadAfterARestart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ns, disk := singlePartNamespace(256*kib), tiertest.NewMap(64*mib)
+		ns.Layout.Parts[0].BlocksPerPage = 4 // the other rows have no record on the disk
+		cache := openCache(t, ns, 16*mib, tier.Config{}, disk)
+		cache.putGranted(promptHashes(1, hitBlocks))
+		cache.putPrefix(promptHashes(2, hitBlocks))
+		cache.putPrefix(promptHashes(3, hitBlocks))
+		if err := errors.Join(cache.Close(t.Context()), disk.Close()); err != nil {
+			t.Fatal(err)
+		}
+
+		cache = openCache(t, ns, 16*mib, tier.Config{}, limitReads(&tiertest.Faulty{Durable: disk.Reopen()}, 256*kib))
+		cache.fetchPrefixLen(promptHashes(3, hitBlocks))
+		for id := 1; id <= 2; id++ {
+			if got := cache.admit(id, dueIn(id, 0), time.Second); got.Declined != (id == 2) {
+				t.Errorf("prompt %d: got %+v", id, got)
+			}
+		}
+	})
+}
+
+func TestLightTrafficDoesNotKeepAStaleRate(t *testing.T) {
+	withHitsOnDisk(t, 2, 128*mib, func(t *testing.T, cache *testCache) {
+		limitReads(cache.disk, hitBytes/8)
+		cache.load(2, tier.Load{})
+
+		limitReads(cache.disk, 4*hitBytes)
+		for range 15 {
+			time.Sleep(4 * time.Second)
+			cache.demoteFromRAM(promptHashes(2, 2))
+			cache.fetchPrefixLen(promptHashes(2, 2))
+		}
+		if hits := cache.hitsUntil(1, 0); hits != 0 {
+			t.Errorf("a minute after the disk's recovery, the forecast is %d hits", hits)
 		}
 	})
 }

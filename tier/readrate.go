@@ -3,6 +3,7 @@ package tier
 import (
 	"context"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -27,22 +28,30 @@ func (b bytesBySource) add(more bytesBySource) {
 }
 
 const (
-	// readRateWindow is the waiting time over which a readRate is averaged.
-	readRateWindow = 3 * time.Second
+	// readRateWindow is the waiting time over which a readRate is averaged. Idle time ages the samples too,
+	// more slowly, or light traffic would keep one stall in the average for many minutes.
+	readRateWindow     = 3 * time.Second
+	readRateIdleWindow = 15 * time.Second
 
-	// readRateLifetime is how long a readRate stays valid without reads. The first load after that is admitted
-	// however slow its source is, so it must exceed the usual pause between hits.
+	// readRateLifetime is how long a readRate stays valid without reads. The first load after that may be
+	// admitted however slow its source is, so it must exceed the usual pause between hits.
 	readRateLifetime = time.Minute
 
-	// Limits on the read with which a declined load measures its source again.
-	maxRemeasureBytes   = maxLoadingBytes / 4
-	remeasureRAMDivisor = 32
+	// Limits on a read that measures a source.
+	maxSampleBytes   = maxLoadingBytes
+	sampleRAMDivisor = 16
+
+	// A hit of at least minTrialHitBytes waits up to trialTime to find out whether unmeasured disks are far too slow.
+	// So short a trial is rough, so the disks are assumed to be trialMargin times as fast.
+	minTrialHitBytes = 64 << 20
+	trialTime        = 300 * time.Millisecond
+	trialMargin      = 2
 )
 
 // readRate measures the total throughput that one tenant's engines get from one source while they wait for it.
 // Unlike a lane's rateMeter, it reflects what other tenants and peers take. Guarded by the indexLock.
 type readRate struct {
-	bytes, seconds float64 // both decay with the time spent waiting
+	bytes, seconds float64 // both decay; see readRateWindow
 	samples        int
 	sampledAt      time.Time
 	lastEnd        time.Time // of the latest read, whether or not it was a sample
@@ -77,15 +86,15 @@ func (r *readRate) record(read completedRead) {
 		r.lastEnd = read.end
 	}
 
-	// A small or prompt read shows the source's latency, which says nothing about a long hit.
-	if waited < slowReadTime || read.requestedBytes < slowReadBytes {
+	// A small or prompt read mostly shows the source's latency, so it is only a lower bound on the throughput.
+	isLowerBound := waited < slowReadTime || read.requestedBytes < slowReadBytes
+	raisesRate := float64(read.bytes)*r.seconds > r.bytes*seconds
+	if isLowerBound && !raisesRate {
 		return
 	}
-	if read.end.Sub(r.sampledAt) > readRateLifetime {
-		*r = readRate{lastEnd: r.lastEnd}
-	}
 
-	decay := math.Exp(-seconds / readRateWindow.Seconds())
+	idleSeconds := max(0, read.end.Sub(r.sampledAt).Seconds()-seconds)
+	decay := math.Exp(-seconds/readRateWindow.Seconds() - idleSeconds/readRateIdleWindow.Seconds())
 	r.bytes = r.bytes*decay + float64(read.bytes)
 	r.seconds = r.seconds*decay + seconds
 	r.samples++
@@ -115,28 +124,25 @@ func (f *fetch) remeasureLocked(from readSource, rows []int32, bytesPerRow int64
 
 	rate := f.ns.tenant.loads.rates[from]
 	estimate := rate.bytesPerSecond(now)
-	if estimate == 0 || now.Sub(rate.sampledAt) < rateLifetime || now.Sub(rate.remeasuredAt) < rateLifetime {
+	if estimate == 0 {
+		return // the wait is one of readPlan.minWaits
+	}
+	isBusy := now.Sub(rate.sampledAt) < rateLifetime && rate.seconds >= readRateWindow.Seconds()/2
+	if isBusy || now.Sub(rate.remeasuredAt) < rateLifetime {
 		return
 	}
 	rate.remeasuredAt = now
 
-	// Read for as long as a rate needs. Windows and states exist only for a few rows, so leave them out.
-	ramBytes := h.catalog.ram.shares[f.ns.tenant.num].limit
-	bytes := min(int64(estimate*minRateTime.Seconds()), maxRemeasureBytes, ramBytes/remeasureRAMDivisor)
-	rows = rows[:min(len(rows), maxLoadingPages, int(1+bytes/bytesPerRow))]
-	req := FetchRequest{Namespace: f.req.Namespace, Mode: ModeSet, Parts: f.parts.Minus(f.ns.windowedParts)}
-	for _, row := range rows {
-		req.Hashes = append(req.Hashes, f.req.Hashes[row])
-		req.Positions = append(req.Positions, uint32(f.position(int(row))))
-	}
-	req.Parents = make([]paging.BlockHash, len(rows)) // unknown, since the rows need not be adjacent
+	// Read for as long as a rate needs.
+	bytes := min(int64(estimate*minRateTime.Seconds()), f.maxSampleBytesLocked())
+	req := f.sampleRequest(rows[:min(len(rows), int(1+bytes/bytesPerRow))])
 
 	h.lifecycle.workers.Go(func() {
 		h.mu.Lock()
 		defer h.mu.Unlock()
 
 		// The read is a sample like any other, but a fast one is too short to outweigh the old average.
-		loadedRows := h.loadUncountedLocked(req)
+		loadedRows := h.loadUncountedLocked(req, rateLifetime)
 		expectedBytes := estimate * time.Since(now).Seconds()
 		if float64(int64(loadedRows)*bytesPerRow) > 2*expectedBytes {
 			*rate = readRate{lastEnd: rate.lastEnd}
@@ -144,22 +150,91 @@ func (f *fetch) remeasureLocked(from readSource, rows []int32, bytesPerRow int64
 	})
 }
 
+// tryDisksLocked reads the beginning of a large hit if its disks are idle and have no rate, and notes their wait in
+// reads if they fall behind. A load is never revised, so the first one from a slow disk could otherwise take many times
+// as long as its prefill. Fast disks lose no time, since the load needs those pages anyway. It releases the lock.
+func (f *fetch) tryDisksLocked(reads *readPlan, maxWait time.Duration) {
+	var disks []readSource
+	var hitBytes int64
+	for _, l := range f.h.scheduler.disks {
+		from := readSource{disk: l}
+		if reads.bytes[from] == 0 {
+			continue
+		}
+		if l.busy() || f.ns.tenant.loads.rates[from].bytesPerSecond(time.Now()) > 0 {
+			return
+		}
+		disks = append(disks, from)
+		hitBytes += reads.bytes[from]
+	}
+	if hitBytes < minTrialHitBytes {
+		return
+	}
+
+	// Disks that are just fast enough deliver this share of the hit during the trial.
+	share := trialTime.Seconds() / trialMargin / maxWait.Seconds()
+	share = min(share, float64(f.maxSampleBytesLocked())/float64(hitBytes), 1)
+	var rows []int32
+	for _, from := range disks {
+		count := math.Ceil(share * float64(len(reads.rows[from])))
+		rows = append(rows, reads.rows[from][:min(int(count), maxLoadingPages/len(disks))]...)
+	}
+	slices.Sort(rows)
+	rows = slices.Compact(rows)
+
+	start, loadedBefore := time.Now(), f.h.metrics.LoadedBytes
+	f.h.loadUncountedLocked(f.sampleRequest(rows), trialTime)
+	if time.Since(start) < trialTime {
+		return
+	}
+
+	// Count a page that has almost arrived. A disk without a running read has not caused the delay.
+	delivered := f.h.metrics.LoadedBytes - loadedBefore + int64(slices.Max(f.ns.pageBytes))
+	for _, from := range disks {
+		if from.disk.busy() {
+			reads.minWaits[from] = timeToRead(hitBytes, trialMargin*float64(delivered)/trialTime.Seconds())
+		}
+	}
+}
+
+func (f *fetch) maxSampleBytesLocked() int64 {
+	return min(maxSampleBytes, f.h.catalog.ram.shares[f.ns.tenant.num].limit/sampleRAMDivisor)
+}
+
+// sampleRequest returns a request for some of the fetch's rows. Only a few rows have windows and states, so it leaves
+// those out.
+func (f *fetch) sampleRequest(rows []int32) FetchRequest {
+	req := FetchRequest{
+		Namespace: f.req.Namespace,
+		Mode:      ModeSet,
+		Parts:     f.parts.Minus(f.ns.windowedParts),
+		NUMANodes: f.req.NUMANodes,
+	}
+	for _, row := range rows[:min(len(rows), maxLoadingPages)] {
+		req.Hashes = append(req.Hashes, f.req.Hashes[row])
+		req.Positions = append(req.Positions, uint32(f.position(int(row))))
+	}
+	req.Parents = make([]paging.BlockHash, len(req.Hashes)) // unknown, since the rows need not be adjacent
+	return req
+}
+
 // loadUncountedLocked loads blocks into RAM without counting an access, and returns how many it had to read. It
 // releases the lock while it waits.
-func (h *Hierarchy) loadUncountedLocked(req FetchRequest) (loadedRows int) {
+func (h *Hierarchy) loadUncountedLocked(req FetchRequest, timeout time.Duration) (loadedRows int) {
 	f := h.newFetch(req)
 	defer h.recycleFetch(f)
 	if err := f.beginLocked(); err != nil {
 		return 0 // the namespace has been purged, or the node is stopping
 	}
 
-	ctx, cancel := context.WithTimeout(h.lifecycle.requestCtx, rateLifetime)
+	ctx, cancel := context.WithTimeout(h.lifecycle.requestCtx, timeout)
 	defer cancel()
 
 	f.pinRowsLocked()
 	defer f.releaseLocked()
 	l := newLoader(ctx, f)
 	l.cutoff = cutoff{}
+	l.onReady = f.notePrefetchedLocked
 	l.runLocked()
 
 	for _, row := range f.rows {

@@ -26,6 +26,7 @@ func (a *Attachment) AdmitLoad(
 		return tier.Admission{}, err
 	}
 
+	req.NUMANodes = a.placement(req.Namespace, layout, req.Parts).NUMANodes
 	req.Engine = a.engineID
 	return a.mgr.hier.AdmitLoad(ctx, req, maxWait)
 }

@@ -99,6 +99,13 @@ func (l *FairLimiter) Available(tenant string) int64 {
 	return max(0, l.availableLocked(tenant))
 }
 
+// IsHalfUsedBy reports whether a tenant holds more permits than it could still acquire.
+func (l *FairLimiter) IsHalfUsedBy(tenant string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.usedBy[tenant] > l.availableLocked(tenant)
+}
+
 // Used returns the number of permits held by all tenants.
 func (l *FairLimiter) Used() int64 {
 	l.mu.Lock()

@@ -336,7 +336,13 @@ func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) err
 	var reply fetchReply
 	fail := func(err error) error { return cmp.Or(s.sendError(requestID, err), err) }
 
-	refund, err := callFrom(s.stream.Context()).chargeKept(m)
+	call := callFrom(s.stream.Context())
+	if m.GetLoad() != nil {
+		if err := call.checkRoomToWait(m); err != nil {
+			return fail(err)
+		}
+	}
+	refund, err := call.chargeKept(m)
 	if err != nil {
 		return fail(err)
 	}

@@ -361,6 +361,31 @@ func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
 	}
 }
 
+func TestWaitingLoadsLeaveHalfOfRequestMemory(t *testing.T) {
+	node := newTestNode(t)
+	stream, _ := node.attach(t)
+	hashes := append(slowHashes(), packedHashes(8192)[64*paging.HashBytes:]...)
+	fetchForLoad := func(id uint64) {
+		m := fetchMessage(hashes, time.Minute)
+		m.GetFetch().Load = &kvtierv1.Load{Id: id, DueUnixMicros: 1}
+		send(t, stream, id, m)
+	}
+
+	// This stands for the loads that are already waiting.
+	must(t, node.RequestBytes.TryAcquire(testNamespace.Tenant, 65<<20))
+	fetchForLoad(2)
+	if m := recv(t, stream); m.GetError().GetRetryAfter() == nil {
+		t.Errorf("above the half: got %v, want an error with a retry delay", m)
+	}
+
+	node.RequestBytes.Release(testNamespace.Tenant, 65<<20)
+	close(node.slowPeers)
+	fetchForLoad(3)
+	if m := recv(t, stream); m.GetFetch().GetUsableBlocks() != 2 {
+		t.Errorf("below the half: got %v, want 2 blocks", m)
+	}
+}
+
 // The stream delivers each kind of event: new extents, revocations, prefetch progress and shutdown.
 func TestStreamDeliversEvents(t *testing.T) {
 	node := newTestNode(t)

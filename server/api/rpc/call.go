@@ -203,6 +203,16 @@ func (c *call) chargeKept(m proto.Message) (refund func(), err error) {
 	return func() { g.requestBytes.Release(c.caller.Tenant, bytes) }, nil
 }
 
+// checkRoomToWait refuses a fetch of a load while half of the tenant's budget is in use. Loads may wait for minutes, and
+// their clients retry, so the other half is kept for saves and lookups.
+func (c *call) checkRoomToWait(m proto.Message) error {
+	g := c.conn.guard
+	if chargeFor(int64(proto.Size(m))) > 0 && g.requestBytes.IsHalfUsedBy(c.caller.Tenant) {
+		return g.refuseOverLimit("bytes in waiting loads (half of request-memory)", paging.ErrUnavailable)
+	}
+	return nil
+}
+
 // refundRequest refunds the request of a unary call, whose handler has returned a response.
 func (c *call) refundRequest() {
 	c.conn.mu.Lock()
