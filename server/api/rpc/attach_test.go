@@ -364,7 +364,11 @@ func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
 func TestWaitingLoadsLeaveHalfOfRequestMemory(t *testing.T) {
 	node := newTestNode(t)
 	stream, _ := node.attach(t)
-	hashes := append(slowHashes(), packedHashes(8192)[64*paging.HashBytes:]...)
+	hashes := slowHashes()
+	for i := range 8192 { // blocks that nobody has, which make the request large enough to be charged
+		unstored := paging.BlockHash{8: 1, 9: byte(i), 10: byte(i >> 8)}
+		hashes = append(hashes, unstored[:]...)
+	}
 	fetchForLoad := func(id uint64) {
 		m := fetchMessage(hashes, time.Minute)
 		m.GetFetch().Load = &kvtierv1.Load{Id: id, DueUnixMicros: 1}
