@@ -9,11 +9,12 @@ from __future__ import annotations
 import contextlib
 import gc
 import heapq
+import logging
 import math
 import os
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -109,6 +110,20 @@ def _run_all(tasks: list[Callable[[], Any]], in_real_time: bool) -> tuple[list[A
     return [job.result() for job in jobs], machine
 
 
+@contextlib.contextmanager
+def _collect_warnings() -> Iterator[list[str]]:
+    """Yield a list that receives the connector's warnings, which say why loads or saves have failed."""
+    messages: list[str] = []
+    log, handler = logging.getLogger("kvtier"), logging.Handler()
+    handler.emit = lambda record: messages.append(record.getMessage())
+    log.setLevel(logging.WARNING)
+    log.addHandler(handler)
+    try:
+        yield messages
+    finally:
+        log.removeHandler(handler)
+
+
 def _summarize(calls: list[_Call], lead_in: float) -> dict[str, float]:
     times = sorted(call.ttft for call in calls if call.arrival >= lead_in and not call.turn.is_straggler)
     summary = {"requests": len(times), "ttft_mean": statistics.mean(times)}
@@ -120,7 +135,7 @@ def _summarize(calls: list[_Call], lead_in: float) -> dict[str, float]:
     return summary
 
 
-def run(name: str, scenario: Scenario, clients: list[Client], binary: str, directory: Path) -> dict[str, float]:
+def run(name: str, scenario: Scenario, clients: list[Client], binary: str, directory: Path) -> dict[str, Any]:
     """Run the clients against a system, and return the times in seconds and the counts, which include the lead-in.
 
     Call it once per process, as it patches vLLM and the connector.
@@ -151,7 +166,7 @@ def run(name: str, scenario: Scenario, clients: list[Client], binary: str, direc
         for index, engine in enumerate(engines):
             own_clients = [client for client in clients if client.engine == index]
             tasks.append(partial(_serve, engine, own_clients, last_arrival))
-        with system.disturb():
+        with system.disturb(), _collect_warnings() as warnings:
             calls_by_engine, machine = _run_all(tasks, in_real_time)
 
         calls = [call for own_calls in calls_by_engine for call in own_calls]
@@ -159,4 +174,5 @@ def run(name: str, scenario: Scenario, clients: list[Client], binary: str, direc
         counts.subtract(uncounted)
         for engine in engines:
             engine.close()
-    return {name: round(value, 3) for name, value in (_summarize(calls, lead_in) | dict(counts) | machine).items()}
+    figures = _summarize(calls, lead_in) | dict(counts) | machine
+    return {name: round(value, 3) for name, value in figures.items()} | {"warnings": warnings}

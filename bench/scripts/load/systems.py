@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import random
 import signal
 import threading
 from collections import Counter
@@ -21,6 +22,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import simple_cpu_offload_conn
 from vllm.v1.request import Request
 
 import kvtier
+from kvtier import types
 from kvtier._integration import blocks
 from kvtier.vllm import worker
 from kvtier.vllm.saves import RequestSaveState
@@ -28,6 +30,11 @@ from load import cases, clock
 from load.cases import BLOCK_BYTES, BLOCK_TOKENS, Scenario
 from load.engine import Bus, Engine
 from load.workload import Turn
+
+# Large pages need more staging than the 1% of RAM that a real node sets aside, so it comes on top.
+NODE_STAGING_BYTES = 66 << 30
+WRITER_STAGING_BYTES = 7 << 30  # Linux refuses a mapping that exceeds the machine's memory
+RANK_STAGING_BYTES = 16 * cases.PAGE_BYTES  # two steps
 
 FAULT_SECONDS = 0.5  # into the run
 RIVAL_READERS = 16
@@ -151,7 +158,7 @@ class Kvtier(System):
         worker.Worker._check_copies = lambda *_: None
 
         # The last two are what a node would choose on a server with many cores and such a link.
-        flags = [f"--ram={cases.RAM_BYTES}B", f"--nvme={cases.DISK_BYTES if has_disks else 0}B"]
+        flags = [f"--ram={cases.RAM_BYTES + NODE_STAGING_BYTES}B", f"--nvme={cases.DISK_BYTES if has_disks else 0}B"]
         flags += ["--peer-connections=4", f"--spill-bandwidth={cases.LINK_RATE / 8:.0f}B"]
         if scenario.has_rival:
             tenants = [{"name": name, "tokens": [{"secret": token}]} for name, token in TOKENS.items()]
@@ -162,7 +169,7 @@ class Kvtier(System):
         self._has_disks = has_disks
         self._token = TOKENS["engines"] if scenario.has_rival else ""
         self._layout: Any = None
-        self._writers = [self._connect(server, self._token, 2 << 30) for server in range(scenario.servers)]
+        self._writers = [self._connect(server, self._token, WRITER_STAGING_BYTES) for server in range(scenario.servers)]
         self._latest_hashes: list[bytes] = []
         self._rival_prompts: list[list[bytes]] = []
 
@@ -172,8 +179,8 @@ class Kvtier(System):
         return kvtier.Client(socket, token=token, staging_bytes=staging_bytes, **timeouts)
 
     def connector(self, server: int) -> dict[str, Any]:
-        # Pages have no contents to audit or to check. Staging holds two batches of one block in each layer.
-        settings = {"audit": "off", "check_nan": False, "load_mode": "copy", "staging_bytes": 4 * cases.PAGE_BYTES}
+        # Pages have no contents to audit or to check.
+        settings = {"audit": "off", "check_nan": False, "load_mode": "copy", "staging_bytes": RANK_STAGING_BYTES}
         config = transfer_config(str(self._cluster.nodes[server].socket), token=self._token, **settings)
         for timeout in ("kvtier.stall_timeout", "kvtier.fetch_timeout"):
             del config["kv_connector_extra_config"][timeout]  # the tests lengthen them
@@ -220,7 +227,7 @@ class Kvtier(System):
             self._set_rates(server, self.scenario.read_rate)
 
         if self.scenario.has_rival:
-            with self._connect(0, TOKENS["rival"], 2 * BLOCK_BYTES) as client:
+            with self._connect(0, TOKENS["rival"], RIVAL_BLOCKS * BLOCK_BYTES) as client:
                 for reader in range(RIVAL_READERS):
                     self._rival_prompts.append([bytes([1 + reader, i] * 16) for i in range(RIVAL_BLOCKS)])
                     self._write(client, self._rival_prompts[-1])
@@ -231,7 +238,8 @@ class Kvtier(System):
             ns = client.register(self._layout)
             evict = client.demote if self.scenario.is_on_disk else client.drop
             while not done.wait(0.05):
-                client.fetch(ns, hashes, timeout=RIVAL_TIMEOUT, force_load=True).release()
+                most_urgent = types.LoadKey(id=random.randrange(1, 1 << 64), due=1)
+                client.fetch(ns, hashes, timeout=RIVAL_TIMEOUT, load=most_urgent).release()
                 evict(ns, hashes)
 
     def _inject_fault(self) -> None:

@@ -48,7 +48,8 @@ var loadPatches = []patch{
 	// Capacities, rates and a fetch's window have their real size, but pages have 80 MiB, to save CPU time. A
 	// disk's queue takes eight pages however large they are, which is about 32 times its usual bytes. The other
 	// limits on I/O in flight grow alike, so that reads, writes and peers keep their shares of a disk. So do
-	// the extents of RAM, or 6% of each would be too small for a page.
+	// staging, and the extents of RAM, of which 6% would otherwise be too small for a page.
+	{"tier/ram/config.go", "maxDefaultStaging     =", scaled},
 	{"tier/ram/config.go", "maxDefaultExtentBytes =", scaled},
 	{"tier/writeback.go", "maxBatchBytes  =", scaled},
 	{"tier/nvme/pacer.go", "bytesPerWrite =", scaled},
