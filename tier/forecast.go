@@ -56,7 +56,7 @@ func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait tim
 	reads := f.planReadsLocked(ctx)
 	certainRows := f.planLocked(max(reads.firstRow, f.grantedRowsLocked(f.plannedRows)))
 	if maxWait > 0 && certainRows < f.plannedRows {
-		f.tryDisksLocked(reads, maxWait)
+		f.tryDisksLocked(ctx, reads, maxWait)
 	}
 	if h.lifecycle.closed { // the lock may have been released
 		return Admission{}, paging.ErrClosed

@@ -142,7 +142,7 @@ func (f *fetch) remeasureLocked(from readSource, rows []int32, bytesPerRow int64
 		defer h.mu.Unlock()
 
 		// The read is a sample like any other, but a fast one is too short to outweigh the old average.
-		loadedRows := h.loadUncountedLocked(req, rateLifetime)
+		loadedRows := h.loadUncountedLocked(h.lifecycle.requestCtx, req, rateLifetime)
 		expectedBytes := estimate * time.Since(now).Seconds()
 		if float64(int64(loadedRows)*bytesPerRow) > 2*expectedBytes {
 			*rate = readRate{lastEnd: rate.lastEnd}
@@ -153,7 +153,7 @@ func (f *fetch) remeasureLocked(from readSource, rows []int32, bytesPerRow int64
 // tryDisksLocked reads the beginning of a large hit if its disks are idle and have no rate, and notes their wait in
 // reads if they fall behind. A load is never revised, so the first one from a slow disk could otherwise take many times
 // as long as its prefill. Fast disks lose no time, since the load needs those pages anyway. It releases the lock.
-func (f *fetch) tryDisksLocked(reads *readPlan, maxWait time.Duration) {
+func (f *fetch) tryDisksLocked(ctx context.Context, reads *readPlan, maxWait time.Duration) {
 	var disks []readSource
 	var hitBytes int64
 	for _, l := range f.h.scheduler.disks {
@@ -183,7 +183,7 @@ func (f *fetch) tryDisksLocked(reads *readPlan, maxWait time.Duration) {
 	rows = slices.Compact(rows)
 
 	start, loadedBefore := time.Now(), f.h.metrics.LoadedBytes
-	f.h.loadUncountedLocked(f.sampleRequest(rows), trialTime)
+	f.h.loadUncountedLocked(ctx, f.sampleRequest(rows), trialTime)
 	if time.Since(start) < trialTime {
 		return
 	}
@@ -220,14 +220,14 @@ func (f *fetch) sampleRequest(rows []int32) FetchRequest {
 
 // loadUncountedLocked loads blocks into RAM without counting an access, and returns how many it had to read. It
 // releases the lock while it waits.
-func (h *Hierarchy) loadUncountedLocked(req FetchRequest, timeout time.Duration) (loadedRows int) {
+func (h *Hierarchy) loadUncountedLocked(ctx context.Context, req FetchRequest, timeout time.Duration) (loadedRows int) {
 	f := h.newFetch(req)
 	defer h.recycleFetch(f)
 	if err := f.beginLocked(); err != nil {
 		return 0 // the namespace has been purged, or the node is stopping
 	}
 
-	ctx, cancel := context.WithTimeout(h.lifecycle.requestCtx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	f.pinRowsLocked()

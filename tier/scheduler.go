@@ -374,7 +374,8 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 		// The transfers pin their blocks and own their slots, so this needs no lock.
 		pages := make([]RemotePage, len(batch.transfers))
 		for i, t := range batch.transfers {
-			pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t), IsCopy: isCopy, Due: f.load.Due}
+			pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t), IsCopy: isCopy}
+			pages[i].Due = f.load.Due
 		}
 
 		start := time.Now()
@@ -384,7 +385,8 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 			}
 			if t := batch.transfers[a.index]; a.err == nil {
 				from := readSource{peer: pages[a.index].From}
-				f.recordRead(from, completedRead{queued: start, end: a.at, bytes: t.bytes, requestedBytes: batch.bytes})
+				read := completedRead{queued: start, end: a.at, bytes: t.bytes, requestedBytes: batch.bytes}
+				f.recordRead(from, read)
 				t.countAsRead(from)
 			}
 			if a.err == nil && ns.tenant.quota.MaxAge > 0 {
