@@ -16,13 +16,13 @@ GB = 1e9
 
 # A token takes 320 KiB, as with Llama-70B. Large blocks and few ranks keep the number of pages, and thus the
 # benchmark's CPU time, low.
-BLOCK_TOKENS = 1024
+BLOCK_TOKENS = 512  # as in the trace
 BLOCK_BYTES = BLOCK_TOKENS * (320 << 10)
-RANKS = 4
+RANKS = 2
 PAGE_BYTES = BLOCK_BYTES // RANKS
-SHORT, MEDIUM, LONG = 8, 32, 128  # the blocks of a hit
+SHORT, MEDIUM, LONG = 16, 64, 256  # the blocks of hits with 8k, 32k and 128k tokens
 
-ENGINE_BLOCKS = 10 * LONG + 60  # ten long prompts, with their windows and suffixes
+ENGINE_BLOCKS = 10 * LONG + 120  # ten long prompts, with their windows and suffixes
 RAM_BYTES = 1 << 40
 DISK_BYTES = 30 * 10**12
 
@@ -68,7 +68,7 @@ class Stream(Scenario):
     engine_servers: tuple[int, ...] = (0,) * 4
     load: float = 2.0  # the bytes of the hits per second, relative to read_rate
     lengths: tuple[int, ...] = (LONG,)  # equally likely
-    new_blocks: int = 1  # after each hit; they are computed and saved
+    new_blocks: int = 2  # after each hit; they are computed and saved
     seconds: float = 180
 
 
@@ -99,7 +99,7 @@ HITS = {
     "slow-5-one-engine": Stream(engine_servers=(0,), read_rate=5 * GB, seconds=100),
     "slow-1-one-engine": Stream(engine_servers=(0,), read_rate=1 * GB, seconds=400),
     "slow-1-one-hit": Burst(hits=1, read_rate=1 * GB),
-    "saves": replace(_MIXED, load=0.7, new_blocks=8, writes_take_time=True),
+    "saves": replace(_MIXED, load=0.7, new_blocks=SHORT, writes_take_time=True),
     "peer-burst": replace(_FROM_PEER, is_on_disk=False),
     "peer-overloaded": replace(_MIXED, servers=2, engine_servers=(0, 1, 0, 1), load=1.5),
     "hostile-disk": Burst(has_rival=True),

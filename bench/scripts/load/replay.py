@@ -13,6 +13,7 @@ import logging
 import math
 import os
 import statistics
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -160,7 +161,11 @@ def run(name: str, scenario: Scenario, clients: list[Client], binary: str, direc
             system.store(engines[index], scenario.engine_servers[index] if has_agents else 0, turn)
         system.throttle()
         uncounted = system.counts(engines)
+
+        # Unlike real engines and ranks, these share one interpreter, so none may hold it for long.
         gc.freeze()
+        gc.set_threshold(20_000)
+        sys.setswitchinterval(0.002)
 
         tasks = []
         for index, engine in enumerate(engines):

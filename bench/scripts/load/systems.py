@@ -34,11 +34,11 @@ from load.workload import Turn
 # Large pages need more staging than the 1% of RAM that a real node sets aside, so it comes on top.
 NODE_STAGING_BYTES = 66 << 30
 WRITER_STAGING_BYTES = 7 << 30  # Linux refuses a mapping that exceeds the machine's memory
-RANK_STAGING_BYTES = 16 * cases.PAGE_BYTES  # two steps
+RANK_STAGING_BYTES = 32 * cases.PAGE_BYTES  # two steps
 
 FAULT_SECONDS = 0.5  # into the run
 RIVAL_READERS = 16
-RIVAL_BLOCKS = 16  # per fetch
+RIVAL_BLOCKS = 32  # per fetch
 RIVAL_TIMEOUT = 2.0
 TOKENS = {"engines": "e" * 32, "rival": "r" * 32}  # by tenant
 

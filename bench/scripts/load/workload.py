@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from cluster.workload import TRACE_BLOCK_TOKENS
-
 from load.cases import BLOCK_BYTES, BLOCK_TOKENS, DECODE_RATE, SHORT, Agents, Burst, Scenario, Stream
 
 MAX_REPLY_TOKENS = 4096
@@ -79,7 +77,7 @@ def _reply_tokens(row: Row) -> int:
 
 
 def _conversation(row: Row) -> tuple[int, ...]:
-    return tuple(row["hash_ids"][: CONVERSATION_TOKENS // TRACE_BLOCK_TOKENS])
+    return tuple(row["hash_ids"][: CONVERSATION_TOKENS // BLOCK_TOKENS])
 
 
 def _timeline(trace: list[Row]) -> list[tuple[float, Row]]:
@@ -100,10 +98,9 @@ def _timeline(trace: list[Row]) -> list[tuple[float, Row]]:
 def _agent(timeline: list[tuple[float, Row]], start: float, end: float, engine: int, ids: Iterator[int]) -> Client:
     """Return an agent that replays the timeline between two seconds. It shares no block with other agents."""
     own_ids: dict[int, int] = defaultdict(lambda: next(ids))
-    group = BLOCK_TOKENS // TRACE_BLOCK_TOKENS
 
     def blocks_of(row: Row) -> list[int]:
-        return row["hash_ids"][group - 1 :: group][: row["input_length"] // BLOCK_TOKENS]
+        return row["hash_ids"][: row["input_length"] // BLOCK_TOKENS]
 
     turns, replied = [], start
     for second, row in timeline:

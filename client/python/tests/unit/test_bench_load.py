@@ -15,7 +15,7 @@ TRACE = [
         "timestamp": 20_000 * turn,
         "input_length": (8 + turn) * cases.BLOCK_TOKENS + 5,
         "output_length": 2 * cases.DECODE_RATE,
-        "hash_ids": [first_id + i for i in range(2 * (8 + turn) + 1)],
+        "hash_ids": [first_id + i for i in range(8 + turn + 1)],
     }
     for turn in range(100)
     for first_id in (0, 1000)
