@@ -121,7 +121,7 @@ def main() -> None:
     parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary, beside kvtier-bench")
     parser.add_argument("--throttled", default="bin/throttled/kvtier", help="path of the build that the nodes run")
     parser.add_argument("--json", type=Path, default=Path("bin/results/load.json"), help="file for the results")
-    parser.add_argument("--jobs", type=int, default=4, help="cases that run at the same time (default: 4)")
+    parser.add_argument("--jobs", type=int, default=3, help="cases that run at the same time (default: 3)")
     parser.add_argument("--seed", type=int, default=1, help="selects the arrivals and the agents (default: 1)")
     args = parser.parse_args()
     for pattern in args.patterns:

@@ -127,9 +127,9 @@ CASES = {
 
 # The default run has few points, so each system's lie around its limit.
 _SWEEP = {
-    "none": (24, 36, 48),
-    "offloading": (48, 96, 120),
-    "kvtier-ram": (48, 96, 120),
-    "kvtier-disk": (48, 96, 120, 144),
+    "kvtier-disk": (48, 120, 144, 168, 192),
+    "kvtier-ram": (48, 108, 120, 144),
+    "offloading": (48, 108, 120, 144, 168),
+    "none": (24, 48, 60, 72),
 }
 DEFAULT_CASES = [f"agents-{count}/{system}" for system, counts in _SWEEP.items() for count in counts] + ["burst/*"]
