@@ -245,7 +245,7 @@ class Loader:
     def _has_pool(self) -> bool:
         try:
             return self._link.client.pool().device == self._device_kind
-        except InvalidError:
+        except (InvalidError, UnavailableError):  # the fetch from RAM decides what an unavailable node means
             return False
 
     def _copy_rest(self, load: Load) -> bool:
@@ -383,10 +383,10 @@ class Loader:
         raise NotFoundError("the load was cancelled")
 
     def _is_transient(self, load: Load, error: UnavailableError) -> bool:
-        """Return whether the node has too many waiting fetches, or has only paused while the load is queued."""
-        is_queued = self._turn(load) is not None and not load.job.in_memory
+        """Return whether the node has too many waiting fetches, or may only have paused."""
+        may_wait = self._turn(load) is not None  # also for a hit in memory, which its prefetch may have just read
         may_be_pause = self._link.client._seconds_since_stall() < _MAX_NODE_PAUSE
-        return error.retry_after is not None or (is_queued and may_be_pause)
+        return error.retry_after is not None or (may_wait and may_be_pause)
 
     def _locate_pages(self, load: Load, shard: Shard, row: int, lease: Lease) -> tuple[Int64Array, Int64Array]:
         """Return the missing rows that a lease from `row` on has pages for, and the pages' addresses."""

@@ -132,7 +132,7 @@ _CONNECTOR: Requirements = {
         "use_ubatching",
     ),
     "vllm.config:SpeculativeConfig": ("draft_tensor_parallel_size",),
-    "vllm.config:SchedulerConfig": ("max_num_seqs", "get_scheduler_cls"),
+    "vllm.config:SchedulerConfig": ("max_num_seqs", "max_num_batched_tokens", "get_scheduler_cls"),
     "vllm.config:CompilationConfig": ("static_forward_context", "max_cudagraph_capture_size"),
     "vllm.config:KVEventsConfig": ("enable_kv_cache_events",),
     "vllm.config:KVTransferConfig": ("engine_id", "kv_load_failure_policy"),

@@ -269,6 +269,25 @@ def test_refused_fetch_is_retried(rig: Rig, node: Node, monkeypatch: pytest.Monk
     assert engine.hits(engine.send(PROMPTS[0])) == [HIT]
 
 
+def test_load_that_starts_in_a_pause_of_the_node_survives(
+    rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtier._integration.loader._MAX_NODE_PAUSE", 60)
+    engine = rig.start(node, settings={"stall_timeout": 5})
+    engine.store(PROMPTS[0])
+    (request,) = start_loads(engine, PROMPTS[0])
+
+    worker = engine.clients[1]
+    node.freeze()
+    with pytest.raises(kvtier.UnavailableError):
+        worker.lookup(engine.connector_scheduler.link.namespace(), request.block_hashes, call_timeout=60, ask_node=True)
+    rig.is_due = lambda task: task.pool == "kvtier-load"
+    engine.step()
+
+    node.thaw()
+    assert finish(engine, request) == [HIT]
+
+
 class PeerHits:
     """An engine with real threads, whose hits are on a peer. Freezing the peer makes their loads wait."""
 
