@@ -34,8 +34,8 @@ COPY_RATE = 200 * GB  # between RAM and all GPUs of an engine, in each direction
 LINK_RATE = 12 * GB  # at which a node sends
 WRITE_RATE = 12 * GB  # of a server's disks
 
-# A system serves a number of agents if nine requests in ten have their first token within this many seconds.
-LATENCY_LIMIT = 5.0
+# A system serves a number of agents if nine requests in ten have their first token within a limit, in seconds.
+LATENCY_LIMITS = (5.0, 10.0)
 
 
 @dataclass(frozen=True)
@@ -125,10 +125,10 @@ CASES = {
     for system in (SYSTEMS if isinstance(scenario, Agents) else ("none", "kvtier-disk"))
 }
 
-# The default run has few points, so each system's lie around its limit.
+# The default run has few points, so each system's lie around its limit. Small runs accompany the largest.
 _SWEEP = {
-    "kvtier-disk": (48, 120, 144, 168, 192),
-    "kvtier-ram": (48, 108, 120, 144),
+    "kvtier-disk": (192, 48, 108, 168, 120, 144),
+    "kvtier-ram": (108, 120, 144),
     "offloading": (48, 108, 120, 144, 168),
     "none": (24, 48, 60, 72),
 }

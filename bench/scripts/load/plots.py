@@ -9,7 +9,7 @@ import matplotlib.pyplot as plt
 from matplotlib.axes import Axes
 
 from load import report
-from load.cases import LATENCY_LIMIT, MIXED, SYSTEMS
+from load.cases import LATENCY_LIMITS, MIXED, SYSTEMS
 
 COLORS = {
     "none": "#6b7280",
@@ -44,7 +44,9 @@ def _plot_agents(runs: report.Runs) -> Axes | None:
         xlabel="Agents",
         ylabel="Time to first token, p90 (s)",
     )
-    axes.axhline(LATENCY_LIMIT, color="black", linestyle=":", label=f"Limit of {LATENCY_LIMIT:g} s")
+    for limit in LATENCY_LIMITS:
+        axes.axhline(limit, color="black", linestyle=":", linewidth=0.8)
+        axes.text(0.01, limit, f"{limit:g} s", transform=axes.get_yaxis_transform(), va="bottom")
     return axes
 
 

@@ -142,7 +142,9 @@ def run(name: str, scenario: Scenario, clients: list[Client], binary: str, direc
     Call it once per process, as it patches vLLM and the connector.
     """
     in_real_time = name.startswith("kvtier")
-    if not in_real_time:
+    if in_real_time:
+        os.setsid()  # Linux can share the CPUs by session, and then another run's many threads delay this one less
+    else:
         clock.use_fake_time()
         os.nice(19)  # it never sleeps, and must not delay the runs beside it
 

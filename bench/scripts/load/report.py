@@ -8,7 +8,7 @@ from typing import Any
 
 from results import format_table
 
-from load.cases import CASES, LATENCY_LIMIT, SCENARIOS, SYSTEMS, Agents
+from load.cases import CASES, LATENCY_LIMITS, SCENARIOS, SYSTEMS, Agents
 
 Run = dict[str, Any]
 Runs = dict[str, Run]  # by case
@@ -29,11 +29,11 @@ def sweep(runs: Runs, system: str) -> dict[int, Run]:
     return {CASES[case].agents: runs[case] for case in sorted(own, key=lambda case: CASES[case].agents)}
 
 
-def capacity(points: dict[int, Run]) -> tuple[int | None, int | None]:
+def capacity(points: dict[int, Run], limit: float) -> tuple[int | None, int | None]:
     """Return the last point of a sweep before the latency limit is exceeded, and the next. Either may be missing."""
     served = None
     for agents, run in points.items():
-        if run["ttft_p90"] > LATENCY_LIMIT:
+        if run["ttft_p90"] > limit:
             return served, agents
         served = agents
     return served, None
@@ -84,8 +84,14 @@ def capacity_table(runs: Runs) -> str:
     rows = []
     for system, title in SYSTEMS.items():
         if points := sweep(runs, system):
-            rows.append([title, *(str(agents or "not found") for agents in capacity(points))])
-    return format_table(["System", f"Agents served with a p90 of at most {LATENCY_LIMIT:g} s", "Too many"], rows)
+            rows.append([title, *(_format_capacity(*capacity(points, limit)) for limit in LATENCY_LIMITS)])
+    return format_table(["System", *(f"Agents served with a p90 within {limit:g} s" for limit in LATENCY_LIMITS)], rows)
+
+
+def _format_capacity(served: int | None, too_many: int | None) -> str:
+    if served is None:
+        return f"fewer than {too_many}"
+    return f"{served}, but not {too_many}" if too_many else f"at least {served}"
 
 
 def agents_table(runs: Runs) -> str:

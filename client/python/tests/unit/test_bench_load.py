@@ -53,8 +53,8 @@ def test_agents_resume_conversations_of_their_own() -> None:
     [((0.5, 1, 2), (24, 36)), ((0.5, 2, 0.5), (12, 24)), ((2, 2, 2), (None, 12)), ((0.5, 0.5, 0.5), (36, None))],
 )
 def test_capacity_ends_where_the_limit_is_first_exceeded(latencies: tuple[float, ...], want: object) -> None:
-    runs = {f"agents-{12 * i}/none": {"ttft_p90": each * cases.LATENCY_LIMIT} for i, each in enumerate(latencies, 1)}
-    assert report.capacity(report.sweep(runs, "none")) == want
+    runs = {f"agents-{12 * i}/none": {"ttft_p90": each} for i, each in enumerate(latencies, 1)}
+    assert report.capacity(report.sweep(runs, "none"), limit=1) == want
 
 
 @pytest.mark.parametrize(
