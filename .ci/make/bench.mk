@@ -43,8 +43,8 @@ bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes
 bench-load: build $(ENGINES)/ready $(PLOTS)/ready ## Plot the time to first token against load, with simulated GPUs, disks and links (20 minutes)
 	$(GO) run ./internal/check/failpoint/overlay -throttled bin/throttled
 	$(GO) build -ldflags '$(LDFLAGS)' -overlay bin/throttled/overlay.json -o bin/throttled/ ./cmd/kvtier
-	$(BENCH_ENGINES) -m load --json $(RESULTS)/load.json $(BENCHFLAGS)
-	PYTHONPATH=bench/scripts $(PLOTS)/bin/python -m load.plots $(RESULTS)/load.json
+	$(BENCH_ENGINES) -m load --json $(RESULTS)/load.json $(BENCHFLAGS); status=$$?; \
+		PYTHONPATH=bench/scripts $(PLOTS)/bin/python -m load.plots $(RESULTS)/load.json && exit $$status
 
 bench-sglang: build $(ENGINES)/ready ## Compare SGLang's prefill with kvtier and with HiCache (about half an hour)
 	OMP_NUM_THREADS=1 GOMAXPROCS=1 PYTHONPATH=bench/scripts:client/python/src:client/python/tests/support:$(ENGINES)/sglang \

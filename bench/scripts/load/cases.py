@@ -128,8 +128,8 @@ CASES = {
 # The default run has few points, so each system's lie around its limit. Small runs accompany the largest.
 _SWEEP = {
     "kvtier-disk": (192, 48, 108, 168, 120, 144),
-    "kvtier-ram": (108, 120, 144),
-    "offloading": (48, 108, 120, 144, 168),
+    "kvtier-ram": (96, 108, 120, 144),
+    "offloading": (48, 96, 108, 120, 144, 168),
     "none": (24, 48, 60, 72),
 }
 DEFAULT_CASES = [f"agents-{count}/{system}" for system, counts in _SWEEP.items() for count in counts] + ["burst/*"]
