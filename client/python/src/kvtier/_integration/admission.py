@@ -6,8 +6,9 @@ Prefill times are in seconds, at the engine's total throughput.
 from __future__ import annotations
 
 import secrets
+from collections.abc import Collection
 
-from kvtier.types import LoadKey
+from kvtier.types import LoadKey, Tier
 
 # The node fails the reads of a hung disk or peer by itself, so this only bounds the wait in a queue.
 LOAD_TIMEOUT = 480.0
@@ -31,6 +32,11 @@ def max_wait(own_prefill: float, queued_prefill: float, other_loads: int) -> flo
     delay_of_others = own_prefill * _COST_PER_LOAD * min(other_loads, _MAX_COUNTED_LOADS)
     wait = max(queued_prefill + own_prefill + delay_of_others, MIN_WAIT)
     return min(wait, LOAD_TIMEOUT / 2)  # an admitted load must finish even if its forecast was too low
+
+
+def slowest_tier(tiers: Collection[Tier]) -> Tier:
+    """Return the source that a load of blocks in these tiers waits for. RAM stands for all memory."""
+    return next((tier for tier in (Tier.REMOTE, Tier.NVME) if tier in tiers), Tier.RAM)
 
 
 def new_load_key(arrival: float, own_prefill: float) -> LoadKey:

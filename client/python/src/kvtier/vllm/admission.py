@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING
 
 from kvtier._integration.admission import max_wait, new_load_key
 from kvtier._integration.logs import log_failure
+from kvtier._integration.prefill import PrefillRate
 from kvtier.client import Client
 from kvtier.types import LoadKey
 from kvtier.vllm.metrics import Metrics
-from kvtier.vllm.prefill import PrefillRate
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 _ANSWER_TIMEOUT = 1.0  # seconds; without a decision by then, the hit is loaded
 _MAX_GROWTH = 2  # a hit that has grown by more than this factor since its decision counts as a new one
 _MAX_REVISIONS = 3  # per admission; vLLM may evict more of a prefix in each step that the request waits
-_TYPICAL_RATE = 10_000.0  # tokens per second; ranks the loads of an engine that has not measured its own rate
 
 
 @dataclass(frozen=True)
@@ -208,8 +207,7 @@ class Admitter:
 
     def _key_locked(self, attempt: Attempt, tokens: int) -> LoadKey:
         if attempt.key is None:
-            rate = self._prefill.tokens_per_second if self._prefill.is_known else _TYPICAL_RATE
-            attempt.key = new_load_key(attempt.arrival, tokens / rate)
+            attempt.key = new_load_key(attempt.arrival, tokens / self._prefill.for_ordering)
         return attempt.key
 
     # On the prefetch thread. It reads the requests' counters while vLLM changes them, which an estimate can tolerate.

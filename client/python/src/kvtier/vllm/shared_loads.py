@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING
 
 from vllm.v1.request import RequestStatus
 
+from kvtier._integration.prefill import PrefillRate
 from kvtier.vllm.engine_hooks import Allocation
 from kvtier.vllm.layout import Group, alignment, is_hybrid
 from kvtier.vllm.metrics import Metrics
-from kvtier.vllm.prefill import PrefillRate
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
