@@ -26,6 +26,7 @@ class Scenario:
 
     model: str = "dense"  # one of sglang_engine.MODELS
     engines: int = 1  # each request goes to a random one
+    clients: int = 12  # requests in flight, each of another conversation
     engine_pages: int = 2000  # of full attention in each engine's own cache
     ram_mib: int = 96  # the node's --ram
     disk_mib: int = 0
@@ -42,6 +43,9 @@ SCENARIOS = {
     "dense": Scenario(),
     "windowed": Scenario(model="window", engine_pages=1500, ram_mib=128),
     "recurrent": Scenario(model="recurrent", ram_mib=128),
+    "dense-roomy": Scenario(ram_mib=512),
+    "windowed-roomy": Scenario(model="window", engine_pages=1500, ram_mib=1024),
+    "recurrent-roomy": Scenario(model="recurrent", ram_mib=1536),
     "disk": Scenario(disk_mib=288),
     "two-engines": Scenario(engines=2, engine_pages=1000),
     "two-engines-disk": Scenario(engines=2, engine_pages=1000, disk_mib=288),

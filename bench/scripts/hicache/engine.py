@@ -10,31 +10,33 @@ import shlex
 from array import array
 from typing import Any, NamedTuple
 
-import torch
 from launcher import Node
 from sglang.srt.mem_cache.l2_transfer import L2TransferEngine
 from sglang_engine import PAGE_TOKENS
+from sglang_stamps import StampingModel
 from stores import die_with_parent
 
 from hicache.cases import MIB, Scenario, is_kvtier
+from hicache.workload import Turn
 
-# A page repeats two tokens that spell its block's ID. Its keys are stamped with them, so no token may look like NaN.
+# A page repeats two tokens that spell its block's ID.
 _FIRST_DIGIT, _RADIX = 10, 20_000
 _TAIL = array("q", [5, 5])  # SGLang always computes the end of a prompt
 _HANG_SECONDS = 900
+_RUNNING_REQUESTS = 64  # more than there are clients, so that only memory limits the batch
 
 
 class Counts(NamedTuple):
     """An engine's totals since its start."""
 
-    computed_pages: int
+    computed_pages: int  # exact only while it is idle
     checked_pages: int  # of prefixes, in all forward passes
     host_saved_bytes: int  # copied from the device to HiCache
     host_bytes: int  # the size of HiCache's pools
 
 
 class EngineProcess:
-    """An engine that runs one request at a time. SGLang's state is process-wide, so each needs its own process."""
+    """An engine that the caller steps. SGLang's state is process-wide, so each needs its own process."""
 
     def __init__(self, system: str, scenario: Scenario, kvtier: str, node: Node) -> None:
         context = multiprocessing.get_context("fork")
@@ -42,18 +44,19 @@ class EngineProcess:
         self._process = context.Process(target=_serve, args=(theirs, system, scenario, kvtier, node))
         self._process.start()
         theirs.close()
-        self.counts = self._receive()
+        self.counts, _ = self._receive()
 
-    def prefill(self, blocks: list[int]) -> None:
-        """Run a request and its transfers to their end, and update `counts`."""
-        self._pipe.send(blocks)
-        self.counts = self._receive()
+    def step(self, arrivals: list[Turn]) -> list[Any]:
+        """Run one step and its transfers, and update `counts`. Returns the conversations whose replies have ended."""
+        self._pipe.send(arrivals)
+        self.counts, replied = self._receive()
+        return replied
 
     def close(self) -> None:
         self._process.kill()
         self._process.join()
 
-    def _receive(self) -> Counts:
+    def _receive(self) -> tuple[Counts, list[Any]]:
         if not self._pipe.poll(_HANG_SECONDS):
             raise TimeoutError("the engine hangs")
         try:
@@ -65,32 +68,41 @@ class EngineProcess:
 def _serve(pipe: Any, system: str, scenario: Scenario, kvtier: str, node: Node) -> None:
     die_with_parent()
     engine = _start(system, scenario, kvtier, node)
-    stamps, copies = _Stamps(engine), _HostCopies()
+    model, copies = StampingModel(engine), _HostCopies()
     host_bytes = 0
-    if is_kvtier(system):
-        engine.forward = stamps.forward  # HiCache's copies are left out, so its pages have no contents
-    else:
+    if not is_kvtier(system):
+        engine.forward = sglang_engine.nothing  # HiCache's copies are left out, so its pages have no contents
         pools = [entry.host_pool for entry in engine.cache.host_pool_group.entries]
         host_bytes = sum(pool.size * pool.size_per_token for pool in pools)
 
-    computed_pages = 0
+    running: dict[Any, Any] = {}  # SGLang's requests, by conversation
+    replied: list[Any] = []
+    tail_tokens = 0
     while True:
-        pipe.send(Counts(computed_pages, stamps.checked_pages, copies.saved_bytes, host_bytes))
-        computed_pages += engine.prefill(_tokens(pipe.recv())) // PAGE_TOKENS
-        engine.settle()
+        computed_pages = (engine.computed - tail_tokens) // PAGE_TOKENS
+        pipe.send((Counts(computed_pages, model.checked_pages, copies.saved_bytes, host_bytes), replied))
+        for turn in pipe.recv():
+            running[turn.conversation] = engine.submit(_tokens(turn.blocks), reply=turn.reply_tokens)
+            tail_tokens += len(_TAIL)
+        engine.step()
+
+        replied = [conversation for conversation, request in running.items() if request.finished()]
+        for conversation in replied:
+            reason = running.pop(conversation).finished_reason.to_json()
+            assert reason["type"] == "length", f"a request has failed: {reason}"
 
 
 def _start(system: str, scenario: Scenario, kvtier: str, node: Node) -> sglang_engine.Engine:
     common = (kvtier, node, scenario.model, scenario.engine_pages)
+    flags = ["--max-running-requests", str(_RUNNING_REQUESTS)]
     if is_kvtier(system):
-        return sglang_engine.start(*common, extra={"exclusive": True} if system == "kvtier-exclusive" else {})
+        return sglang_engine.start(*common, more=shlex.join(flags), extra={"exclusive": system == "kvtier-exclusive"})
 
-    flags = []
     if scenario.disk_mib:
         # The engines share the files. Each limits only those that it knows, so each gets the whole size.
         files = {"file_storage_path": str(node.directory / "files"), "max_size": scenario.disk_mib * MIB}
         files |= {"eviction_ratio": 1, "prefetch_threshold": PAGE_TOKENS}
-        flags = ["--hicache-storage-backend", "file", "--hicache-storage-backend-extra-config", json.dumps(files)]
+        flags += ["--hicache-storage-backend", "file", "--hicache-storage-backend-extra-config", json.dumps(files)]
         flags += ["--hicache-storage-prefetch-policy", "wait_complete"]
     return sglang_engine.start(*common, system, scenario.host_bytes / scenario.engines, shlex.join(flags))
 
@@ -100,28 +112,6 @@ def _tokens(blocks: list[int]) -> array[int]:
     for block in blocks:
         tokens += array("q", [_FIRST_DIGIT + digit for digit in divmod(block, _RADIX)]) * (PAGE_TOKENS // 2)
     return tokens + _TAIL
-
-
-class _Stamps:
-    """Writes each token into its key in the first layer of full attention, and checks those of every prefix."""
-
-    def __init__(self, engine: sglang_engine.Engine) -> None:
-        pool = engine.allocator.get_kvcache()
-        keys = getattr(pool, "full_kv_pool", pool).k_buffer[0]
-        self._stamps = keys.view(torch.int16)[:, 0, 0]  # by slot
-        self._slots = engine.scheduler.req_to_token_pool.req_to_token
-        self.checked_pages = 0
-
-    def forward(self, batch: Any) -> None:
-        """Stand in for the model. Raises AssertionError if a cached page holds other tokens than the prompt."""
-        (request,), (row,), (cached,) = batch.reqs, batch.req_pool_indices, batch.prefix_lens
-        end = cached + batch.extend_num_tokens
-        tokens = torch.frombuffer(array("q", request.origin_input_ids), dtype=torch.int64)[:end].short()
-        slots = self._slots[row, :end].long()
-
-        assert torch.equal(self._stamps[slots[:cached]], tokens[:cached]), f"request {request.rid} hit a wrong page"
-        self.checked_pages += cached // PAGE_TOKENS
-        self._stamps[slots[cached:]] = tokens[cached:]
 
 
 class _HostCopies:

@@ -4,14 +4,24 @@ from __future__ import annotations
 
 import gzip
 import json
+import random
 import subprocess
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from hicache.cases import WINDOWS, Scenario
 
 BLOCK_TOKENS = 512  # in the trace
 MAX_PROMPT_BLOCKS = 512  # a context of 256k tokens; longer prompts are cut
+MAX_REPLY_TOKENS = 15  # few, because decode steps take most of a run's time
+
+
+class Turn(NamedTuple):
+    """A request."""
+
+    conversation: Any
+    blocks: list[int]  # the whole ones of its prompt; equal IDs mean equal prefixes
+    reply_tokens: int
 
 
 def read_trace(kvtier: str, source: str) -> list[dict[str, Any]]:
@@ -32,19 +42,20 @@ def read_trace(kvtier: str, source: str) -> list[dict[str, Any]]:
     return rows
 
 
-def build(trace: list[dict[str, Any]], scenario: Scenario, window: int) -> list[list[int]]:
-    """Return the whole blocks of each prompt of a run. Equal IDs mean equal prefixes.
+def build(trace: list[dict[str, Any]], scenario: Scenario, window: int) -> list[Turn]:
+    """Return the requests of a run.
 
     Raises:
         ValueError: The window has no requests beyond the warm-up.
     """
     rows = trace[WINDOWS[window] :][: scenario.rows]
     replayed = set(sorted({row["session"] for row in rows})[::2])
-    prompts = [
-        row["hash_ids"][: min(row["input_length"] // BLOCK_TOKENS, MAX_PROMPT_BLOCKS)]
-        for row in rows
-        if row["session"] in replayed
-    ]
-    if len(prompts) <= scenario.warm_up:
-        raise ValueError(f"window {window} has {len(prompts)} requests, want more than {scenario.warm_up}")
-    return prompts
+    replies = random.Random(window)
+    turns = []
+    for row in rows:
+        if row["session"] in replayed:
+            blocks = row["hash_ids"][: min(row["input_length"] // BLOCK_TOKENS, MAX_PROMPT_BLOCKS)]
+            turns.append(Turn(row["session"], blocks, replies.randint(1, MAX_REPLY_TOKENS)))
+    if len(turns) <= scenario.warm_up:
+        raise ValueError(f"window {window} has {len(turns)} requests, want more than {scenario.warm_up}")
+    return turns
