@@ -211,3 +211,9 @@ def assert_pages(lease: kvtier.Lease, hashes: list[bytes], parts: int = 2) -> No
             page = lease.page(row, part)
             assert page is not None, (row, part)
             assert np.array_equal(page, page_content(hashes[row], part, page.size)), (row, part)
+
+
+def seeds() -> range:
+    """Return the seeds of a randomized test. KVTIER_SEEDS has one, or a range such as 100-199."""
+    first, _, last = (os.environ.get("KVTIER_SEEDS") or "0-29").partition("-")
+    return range(int(first), int(last or first) + 1)

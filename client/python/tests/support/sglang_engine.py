@@ -49,17 +49,22 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.mem_cache import allocation, l2_transfer
 from sglang.srt.mem_cache.pool_host import base as host_base
 from sglang.srt.mem_cache.pool_host import common as host_common
+from sglang.srt.mem_cache.unified_cache import unified_cache_linker
 from sglang.srt.model_executor import model_runner
 from sglang.srt.models.registry import ModelRegistry
 from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.server_args import prepare_server_args
 from sglang.srt.speculative import eagle_worker_v2
+from sglang_stream import ForwardStream
 
 import kvtier._integration.saver
+import kvtier.sglang.exclusive
 import kvtier.sglang.keys
 import kvtier.sglang.unlisted
 
 assert kvtier.sglang.unlisted.SOURCE.variables  # searched once, instead of by every rank
+
+REPLY_TOKEN = 7  # the only one that the model generates
 
 _HANG_SECONDS = 900  # only guards against hangs
 _PATIENCE = {"stall_timeout": 60, "fetch_timeout": 60}  # counts must not depend on the machine's load
@@ -100,9 +105,12 @@ def kvtier_run(binary: str | Path, flags: Sequence[str]) -> list[str]:
 
 
 def linker_flags(**settings: Any) -> list[str]:
-    """Return the flag that configures a patient linker. Keywords are added to its linker_extra_config."""
-    config = {"linker": "KvtierLinker", "linker_module_path": "kvtier.sglang", "prefetch_policy": "wait_complete"}
+    """Return the flag that configures a patient linker. Keywords are its settings, and None selects a default."""
+    config = {"linker": "KvtierLinker", "linker_module_path": "kvtier.sglang"}
     extra = {"staging_bytes": 4 << 20} | _PATIENCE | settings
+    if policy := extra.pop("prefetch_policy", None):
+        config["prefetch_policy"] = policy
+    extra = {name: value for name, value in extra.items() if value is not None}
     return ["--unified-cache-external-linker-config", json.dumps(config | {"linker_extra_config": extra})]
 
 
@@ -318,7 +326,7 @@ def _replace_communication() -> None:
 
 
 class Engine:
-    """One rank's scheduler, which the caller steps. It serves the model "m", and every reply is one token.
+    """One rank's scheduler, whose own event loop the caller steps. It serves the model "m".
 
     Attributes:
         rank: Its number among all ranks of `on_ranks`.
@@ -326,7 +334,9 @@ class Engine:
         scheduler: SGLang's Scheduler.
         cache: Its UnifiedRadixCache.
         allocator: Its allocator of token slots.
-        forward: Called with each batch in place of the model. Replace it to write to the pools.
+        forward: Called at the launch of each batch, in place of the model. Replace it to write to the pools. If it
+            returns a function, that runs as late as a GPU may run the pass.
+        inputs: Messages that the scheduler receives in its next step, such as an AbortReq.
         computed: The tokens that it has prefilled.
     """
 
@@ -343,6 +353,7 @@ class Engine:
         _replace_kernels()
         _replace_communication()
         kvtier._integration.saver._RESERVE_TIMEOUT = 60  # a busy machine must not fail saves
+        kvtier.sglang.exclusive._MAX_STEP_WAIT = 60
         kvtier.sglang.keys.changed_since = lambda *_: False  # the checkpoint may be younger than the process
 
         common = ["--model-path", path, "--served-model-name", "m", "--skip-tokenizer-init", "--random-seed", "1"]
@@ -358,27 +369,57 @@ class Engine:
         self.scheduler = scheduler.Scheduler(args, mock.MagicMock(nccl_port=1))
         self.cache = self.scheduler.tree_cache
         self.allocator = self.scheduler.token_to_kv_pool_allocator
-        self.forward: Callable[[Any], None] = nothing
+        self.forward: Callable[[Any], Callable[[], None] | None] = nothing
+        self.inputs: list[Any] = []
         self.computed = 0
         self._requests = 0
 
         for allocator in (self.allocator, *vars(self.allocator).values()):
             if hasattr(allocator, "use_triton_kernels"):
                 allocator.use_triton_kernels = False
+            if getattr(allocator, "supports_fused_decode_write", False):
+                allocator.supports_fused_decode_write = False
         if self.args["pp_size"] > 1:  # without a model, each stage steps on its own, with one batch at a time
             self.scheduler.init_pp_loop_state()
         type(self.scheduler.output_streamer).stream_output = nothing
         # Without a model, the groups of DP attention need not step together.
         type(self.scheduler.dp_attn_adapter).maybe_prepare_mlp_sync_batch = lambda _, batch, *__, **___: batch
 
-    def submit(self, tokens: Sequence[int], custom_params: Any = None, **fields: Any) -> Any:
-        """Queue a request, and return SGLang's Req. Keywords are fields of TokenizedGenerateReqInput."""
-        sampling = SamplingParams(max_new_tokens=1, temperature=0, custom_params=custom_params)
+        self._stream = unified_cache_linker.device_module = ForwardStream(self.scheduler.forward_stream)
+        self.scheduler.run_batch = self._run_batch
+        self.scheduler.maybe_sleep_on_idle = self.scheduler.publish_load_snapshot = nothing
+        self.scheduler.load_publisher = types.SimpleNamespace(publish_load_stat=nothing)
+        self.scheduler._war_barrier_enabled = False
+        type(self.scheduler.request_receiver).recv_requests = self._receive
+
+    def _receive(self, **_: Any) -> list[Any]:
+        self.scheduler.gracefully_exit = True  # the event loop returns after this iteration
+        inputs, self.inputs = self.inputs, []
+        return inputs
+
+    def _run_batch(self, batch: Any) -> Any:
+        """Launch a pass. This replaces the scheduler's method, which needs a model and its kernels."""
+        launch = self.scheduler._on_step_launch(batch)
+        if batch.forward_mode.is_extend():
+            self.computed += batch.extend_num_tokens
+        ended = self._stream.launch(self.forward(batch) or nothing)
+
+        logits = LogitsProcessorOutput(next_token_logits=None)
+        tokens = torch.full((len(batch.reqs),), REPLY_TOKEN)
+        result = scheduler.GenerationBatchResult(logits_output=logits, next_token_ids=tokens)
+        result.forward_launch = launch
+        result.copy_done = ended
+        batch.input_ids = None
+        return result
+
+    def submit(self, tokens: Sequence[int], custom_params: Any = None, reply: int = 1, **fields: Any) -> Any:
+        """Queue a request for so many tokens, and return SGLang's Req. Keywords are of TokenizedGenerateReqInput."""
+        sampling = SamplingParams(max_new_tokens=reply, temperature=0, custom_params=custom_params)
         sampling.normalize(None)
         self._requests += 1
         unused = dict.fromkeys(("input_text", "input_embeds", "mm_inputs", "token_type_ids", "token_ids_logprob"))
         unused |= {"return_logprob": False, "logprob_start_len": -1, "top_logprobs_num": 0, "stream": False}
-        rid = str(self._requests)
+        rid = f"{self._requests:06}"  # an abort applies to every ID that starts with its own
         self.scheduler.handle_generate_request(
             TokenizedGenerateReqInput(
                 rid=rid, input_ids=array("q", tokens), sampling_params=sampling, **unused | fields
@@ -400,24 +441,19 @@ class Engine:
                 self.cache.check_hicache_events()
 
     def step(self, settle: bool = True) -> None:
-        """Run one iteration of the scheduler's loop. Without `settle`, transfers may still be running."""
+        """Run one iteration of the scheduler's event loop. Without `settle`, transfers may still be running."""
         if settle:
             self.settle()
-        s = self.scheduler
-        plan = s.get_next_batch_to_run(running_batch=s.running_batch, last_batch=s.last_batch)
-        s.running_batch, batch = plan.running_batch, plan.batch_to_run
-        if batch:
-            launch = s._on_step_launch(batch)
-            self.computed += batch.extend_num_tokens
-            self.forward(batch)
-            logits = LogitsProcessorOutput(next_token_logits=None)
-            tokens = torch.full((len(batch.reqs),), 7)
-            result = scheduler.GenerationBatchResult(logits_output=logits, next_token_ids=tokens)
-            result.forward_launch = launch
-            s.process_batch_result(batch, result)
-        elif self.cache.enable_storage or not settle:
+
+        self.scheduler.gracefully_exit = False
+        if runtime_context.get_schedule().launches_before_result:
+            self.scheduler.event_loop_overlap()
+        else:
+            self.scheduler.event_loop_normal()
+        self._stream.raise_error()
+
+        if not self.scheduler.last_batch and (self.cache.enable_storage or not settle):
             time.sleep(0.002)  # leave the processor to the transfers
-        s.last_batch = batch
 
     def prefill(self, *prompts: Sequence[int], settle: bool = True, **fields: Any) -> int:
         """Run requests that arrive together to their end, and return how many tokens the engine computed."""
@@ -455,6 +491,7 @@ def qwen3_5(kind: str, architecture: str, text: dict[str, Any]) -> dict[str, Any
 
 
 PAGE_TOKENS = 64
+WINDOW_TOKENS = 64
 PAGE_BYTES = 32 << 10  # of full attention on one rank, in all three models
 _STATE_BYTES = 407_040  # of the recurrent model on one rank
 _WINDOW_RATIO = 0.2  # of the window's pool to that of full attention
@@ -464,7 +501,9 @@ def _small_models(ranks: int) -> dict[str, tuple[dict[str, Any], str]]:
     """Return each model's config.json and flags. Every rank has heads of its own, and pages of PAGE_BYTES."""
     dense = dimensions("LlamaForCausalLM", "llama", 1, ranks, ranks, 128, 128 * ranks)
     # As in gpt-oss, half of the layers have a short window.
-    window = dimensions("GptOssForCausalLM", "gpt_oss", 2, 2 * ranks, 2 * ranks, 64, 128 * ranks, sliding_window=64)
+    window = dimensions(
+        "GptOssForCausalLM", "gpt_oss", 2, 2 * ranks, 2 * ranks, 64, 128 * ranks, sliding_window=WINDOW_TOKENS
+    )
     # A state is as large as 12 pages. That is Qwen3.5-397B's ratio, for prompts of an eighth of their real length.
     recurrent = dimensions("", "", 4, ranks, ranks, 128, 128 * ranks)
     recurrent |= {"linear_num_value_heads": 4 * ranks, "linear_num_key_heads": ranks}

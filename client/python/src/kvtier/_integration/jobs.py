@@ -5,6 +5,7 @@ A group is a set of layers that share block IDs.
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass, field, replace
 
 from kvtier.types import LoadKey, Retention, Tier
@@ -72,7 +73,7 @@ class LoadJob:
 
 @dataclass
 class SaveJob:
-    """Blocks to store after this step. The engine does not reuse them until every worker has reported."""
+    """Blocks to store after this step. The engine does not reuse them until every worker has reported, or `revoked`."""
 
     id: int
     first: int  # index of hashes[0] in the request's block hashes
@@ -86,6 +87,12 @@ class SaveJob:
     discards: list[bytes] = field(default_factory=list, kw_only=True)  # hashes to drop; see `nans`
     step: int = 1  # distance from a block to its parent, if pages span several blocks
     partial_tokens: int = 0  # if nonzero, only that many of the tokens in each attention page are valid
+    # Set before the engine reuses the blocks without waiting for the report. No copy that ends later is committed.
+    revoked: threading.Event | None = field(default=None, kw_only=True)
+
+    @property
+    def is_revoked(self) -> bool:
+        return self.revoked is not None and self.revoked.is_set()
 
     def parent_of(self, row: int) -> bytes:
         """Return the parent for a write that starts at hashes[row]."""

@@ -202,6 +202,8 @@ class Saver:
     def _next_to_reserve(self) -> _Save | None:
         while self._computed:
             save = self._computed[0]
+            if save.job.is_revoked:
+                save.runs.clear()
             if save.runs and time.monotonic() > save.deadline:
                 save.skip_rest(ExpiredError(f"the node is more than {_MAX_LAG:g} s behind the engine"))
             if save.runs:
@@ -214,7 +216,10 @@ class Saver:
         commit, following = batch.commit, None
         try:
             sizes, faulty = batch.copied.result()
-            self._withhold_faulty(batch, faulty)
+            if batch.save.job.is_revoked:  # the copy may have read another prompt's pages, so its faults mean nothing
+                commit.rows = []
+            else:
+                self._withhold_faulty(batch, faulty)
             if commit.rows and (following := self._next_to_reserve()):
                 self._reserve(following, commit)
             elif commit.rows:

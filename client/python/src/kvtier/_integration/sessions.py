@@ -202,7 +202,8 @@ class SessionTracker:
     on background threads and may raise.
     """
 
-    def __init__(self, client: Client, namespace: Callable[[], Namespace]) -> None:
+    def __init__(self, client: Client, namespace: Callable[[], Namespace], prefetches: bool = True) -> None:
+        self._prefetches = prefetches
         self._client = client
         self._namespace = namespace
         self.lock = threading.Lock()
@@ -231,7 +232,7 @@ class SessionTracker:
             retention = params.retention or tracked.params.retention
             tracked.params = replace(tracked.params, retention=retention, mirror=tracked.params.mirror or params.mirror)
             tracked.active_requests += 1
-            if params.session and hashes:
+            if self._prefetches and params.session and hashes:
                 self._prefetchers.submit(self._prefetch, params, list(hashes[:MAX_CALL_BLOCKS]))
         self.schedule(tracked)
         return SessionRequest(self, tracked)

@@ -6,7 +6,7 @@
 
 The linker uses SGLang's prefetch mode. A queued request's prefix is loaded into slots of its own,
 and joins the radix tree only if every rank has read every page. Otherwise SGLang computes it. The
-forward pass never calls the linker.
+forward pass never calls the linker. `admission` chooses when a request loads, and `hits` whether.
 
 SGLang runs one linker per rank and keeps them in step with collectives. So no method may raise, and
 a method whose result the ranks do not compare must return the same on all of them.
@@ -14,9 +14,10 @@ a method whose result the ranks do not compare must return the same on all of th
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
+import functools
 import logging
+import time
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -24,37 +25,61 @@ from typing import Any
 
 import sglang
 import torch
+from sglang.srt.mem_cache.unified_cache import unified_cache_linker
+from sglang.srt.mem_cache.unified_cache.linker_factory import get_startup_linker_config
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
+from sglang.srt.runtime_context import get_schedule
 
+from kvtier._integration.admission import LOAD_TIMEOUT
 from kvtier._integration.compat import SGLANG_LINKER
+from kvtier._integration.jobs import Turn
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._integration.nans import describe_coverage
 from kvtier._integration.pinning import PinSettings
+from kvtier._integration.prefill import PrefillRate
 from kvtier._integration.sessions import SessionParams, SessionTracker
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._integration.trust import RequestPolicy, RequestSettings
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.sglang import callers, keys, metrics, side_state, weights
+from kvtier.sglang.admission import Admission
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.exclusive import ExclusiveCache
-from kvtier.sglang.hooks import observe
+from kvtier.sglang.hits import Answer, Hits, PrefillTimer, Prompt, unfinished_prefill
+from kvtier.sglang.hooks import find_mismatches, observe, wrap
 from kvtier.sglang.page_size import check_page_size
 from kvtier.sglang.purges import PurgeFence
 from kvtier.sglang.release import Release
 from kvtier.sglang.saves import Saves
 from kvtier.sglang.sharing import compare_ranks
 from kvtier.sglang.transfers import Pages, Transfers
-from kvtier.types import BLOCK_HASH_BYTES, Layout, unpack_hashes
+from kvtier.types import BLOCK_HASH_BYTES, Layout, LoadKey, unpack_hashes
 
 log = logging.getLogger("kvtier")
 
 _PAGE_FORMAT_VERSION = 1  # bump when the arrangement of a page changes
-_LOAD_SECONDS_PER_TOKEN = 0.25 / 1024  # what SGLang's default policy lets a request wait
-_GATE_SHARE = 0.25  # of a load's timeout that its lookup may wait for room; SGLang's limit covers both
+_LOAD_SECONDS_PER_TOKEN = 0.25 / 1024  # SGLang's default; it applies only with a node of release 0.4
 _SESSION_FIELDS = ("priority", "ttl", "mirror")  # of a request's "kvtier" field
 _WRAPPER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinkerWrapper"
 _CACHE = "mem_cache.unified_radix_cache.UnifiedRadixCache"
+_BATCH = "managers.schedule_batch.ScheduleBatch"
+
+# The parameters of the functions that the linker hooks. If one differs, the engine runs without the cache.
+_HOOKED = {
+    f"{_WRAPPER}.commit_completed_offloads": ("self", "successes"),
+    f"{_WRAPPER}.prefetch": ("self", "req"),
+    f"{_WRAPPER}.check_prefetch_progress": ("self", "request"),
+    f"{_CACHE}.insert": ("self", "params"),
+    f"{_CACHE}.check_hicache_events": ("self",),
+    f"{_CACHE}._evict": ("self", "params", "demand", "satisfied"),
+    f"{_CACHE}._evict_device_leaf": ("self", "node_id", "tracker"),
+    f"{_BATCH}.check_decode_mem": ("self", "selected_indices"),
+}
+
+# A load's key crosses a collective as two signed integers.
+_KEY_OFFSET = -(1 << 63)
+_NO_KEY = (1 << 63) - 1
 
 
 # Hooks. They stay installed for the life of the process, whichever linker a cache has.
@@ -86,25 +111,63 @@ def _on_inserted(result: Any, cache: Any, params: Any) -> None:
         log_failure("following SGLang's cache", e)
 
 
-def _on_enqueued(_: None, wrapper: Any, req: Any) -> None:
-    """SGLang has queued a request, with or without a lookup."""
+def _on_enqueued(wrapper: Any, req: Any) -> None:
+    """SGLang is about to queue a request, or `Admission` is looking one up."""
     linker = _linker_of(wrapper)
     if linker is None:
         return
-    if linker._exclusive is not None:
-        with contextlib.suppress(KeyError):  # SGLang has not matched the request again, and its old match is evicted
-            linker._exclusive.used(wrapper.cache, req.last_node)
+    if linker._admission is not None and not linker._admission.is_looking_up:
+        linker._admission.enqueue(req)
     try:
         linker._purges.begin(req)
     except Exception as e:
         log_failure("lookup", e)
 
 
-def _on_poll(wrapper: Any) -> None:
-    """SGLang has ended this step's offloads, and is about to poll the lookups and loads."""
+def _on_polled(_: None, cache: Any) -> None:
+    """SGLang has polled the offloads, lookups and loads, as it does once per step, before it chooses a batch."""
+    if linker := _linker_of(cache.linker):
+        linker._step(cache)
+
+
+def _may_start(has_ended: Callable[[Any, Any], bool], wrapper: Any, request: Any) -> bool:
+    """SGLang asks whether a queued request's load has ended. request is its handle."""
     linker = _linker_of(wrapper)
-    if linker is not None and linker._exclusive is not None:
-        linker._exclusive.step(wrapper.cache)
+    if linker is not None and linker._admission is not None and linker._admission.is_held(request):
+        return False
+    return has_ended(wrapper, request)
+
+
+def _can_decode(has_room: Callable[[Any, Any], bool], batch: Any, selected_indices: list[int] | None = None) -> bool:
+    """SGLang asks whether some requests of a batch have room for a step. If the last one has none, it aborts that."""
+    fits = has_room(batch, selected_indices)
+    is_last_request = selected_indices is not None and len(selected_indices) == 1
+    if fits or not is_last_request:
+        return fits
+
+    linker = _linker_of(batch.tree_cache.linker)
+    if linker is None:
+        return fits
+    linker._free_slots(batch.tree_cache)
+    return has_room(batch, selected_indices)
+
+
+def _evict(evict: Callable[..., Any], cache: Any, *args: Any, **options: Any) -> Any:
+    """SGLang makes room in its pools. It may reuse the freed slots as soon as this returns."""
+    linker = _linker_of(cache.linker)
+    if linker is None or linker._exclusive is None:
+        return evict(cache, *args, **options)
+    return linker._exclusive.evict(functools.partial(evict, cache, *args, **options))
+
+
+def _on_leaf_evicted(cache: Any, node_id: int, tracker: Any) -> None:
+    linker = _linker_of(cache.linker)
+    if linker is None or linker._exclusive is None:
+        return
+    try:
+        linker._exclusive.on_leaf_evicted(cache, node_id)
+    except Exception as e:  # in reading the tree, so on all ranks
+        log_failure("saving evicted pages", e)
 
 
 class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
@@ -114,6 +177,17 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     supported_load_modes = ("prefetch",)  # a failed layer-wise load would abort its request
     prefetch_async_lookup = True
     layer_done_counter = None
+
+    @property
+    def prefetch_policy(self) -> str:
+        """When SGLang stops waiting for a load. Its default timeout would expire loads that wait for their turn."""
+        return self._chosen_policy or "wait_complete"
+
+    @prefetch_policy.setter
+    def prefetch_policy(self, policy: str) -> None:
+        # SGLang assigns its default in the same way as the user's choice.
+        if "prefetch_policy" in (get_startup_linker_config() or {}):
+            self._chosen_policy = policy
 
     def __init__(
         self,
@@ -143,9 +217,11 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         options.reject_unknown()
 
         self.forward_stream = forward_stream
+        self._chosen_policy: str | None = None
+        self._is_on_gpu = False
         self.pools: dict[Any, Any] = {}  # SGLang transfers only the pools named here
         self._transfers: Transfers | None = None  # None if the engine runs without the cache
-        if not release.is_usable(type(self), SGLANG_LINKER):
+        if not release.is_usable(type(self), SGLANG_LINKER, find_mismatches(_HOOKED)):
             return
 
         weights.watch()
@@ -160,9 +236,17 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         observe(f"{_WRAPPER}.commit_completed_offloads", _on_offloads_committed)
         observe(f"{_CACHE}.insert", _on_inserted, after=True)
-        observe(f"{_WRAPPER}.prefetch", _on_enqueued, after=True)
+        observe(f"{_WRAPPER}.prefetch", _on_enqueued)
+        observe(f"{_CACHE}.check_hicache_events", _on_polled, after=True)
+        wrap(f"{_WRAPPER}.check_prefetch_progress", _may_start)
+        wrap(f"{_BATCH}.check_decode_mem", _can_decode)
         if is_exclusive:
-            observe(f"{_WRAPPER}.check_prefetch_events", _on_poll)
+            wrap(f"{_CACHE}._evict", _evict)
+            observe(f"{_CACHE}._evict_device_leaf", _on_leaf_evicted)
+
+        self._is_on_gpu = pools.device.type == "cuda"
+        self._rank = pools.rank
+        self._page_tokens = params.page_size
         if not checks_nan:
             pools.checks.clear()
         log.info("kvtier: the check for NaN covers %s", describe_coverage(pools.checks.values()))
@@ -186,7 +270,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         # Otherwise it crashes when slow saves have locked them all.
         self.publishes_inserted_kv = "mamba" in map(str, pools.names)
         self._transfers = Transfers(link, pools, _among_workers(pinning, server_args, pools))
-        self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None
+        self._sessions = SessionTracker(self._client, link.namespace, prefetches=False) if pools.rank == 0 else None
         self._request_params: weakref.WeakKeyDictionary[Any, SessionParams | None] = weakref.WeakKeyDictionary()
         self._purges = PurgeFence(self._client)
         self._saves = Saves(
@@ -200,84 +284,161 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         )
         self._exclusive: ExclusiveCache | None = None
         if is_exclusive:
-            self._exclusive = ExclusiveCache(self._saves, self._transfers, weights.scheduler(), pools.rank, params)
+            self._exclusive = ExclusiveCache(
+                self._saves, self._transfers, pools.rank, params, self.record_transfer_ready
+            )
+
+        rate = PrefillRate(settings.prefill_rate)
+        self._timer = PrefillTimer(rate, overlaps=get_schedule().launches_before_result)
+        self._hits = Hits(
+            link,
+            self._transfers,
+            rate,
+            rank=pools.rank,
+            local_parts=_local_parts(server_args, pools),
+            block_tokens=params.page_size,
+            running_prefill=lambda: unfinished_prefill(scheduler) if scheduler is not None else 0,
+        )
+        # Outside an engine there is no queue, so a request loads on arrival.
+        self._admission = Admission(scheduler, self._hits) if scheduler is not None else None
+
         self._fetch_timeout = settings.fetch_timeout
         self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
+        self._queued_timeout = settings.fetch_timeout if options.is_set("fetch_timeout") else LOAD_TIMEOUT
 
         check_page_size(params.page_size, params.token_to_kv_pool_allocator.get_kvcache())
 
+    def record_transfer_ready(self) -> Any:
+        """Return SGLang's TransferReady. A thread that waits for its own events would spin for a whole forward pass."""
+        if not self._is_on_gpu:
+            return super().record_transfer_ready()
+
+        device = unified_cache_linker.device_module
+        indices_ready, forward_done = device.Event(blocking=True), None
+        indices_ready.record()
+        if self.forward_stream is not None:
+            forward_done = device.Event(blocking=True)
+            forward_done.record(self.forward_stream)
+        return unified_cache_linker.TransferReady(indices_ready, forward_done)
+
+    # The scheduler's steps.
+
+    def _step(self, cache: Any) -> None:
+        """Never raises."""
+        if self._exclusive is not None:
+            try:
+                self._exclusive.step(cache)
+            except Exception as e:
+                log_failure("following SGLang's cache", e)
+
+        # A paused engine polls its offloads, but must start no load: it may be about to flush.
+        scheduler = weights.scheduler()
+        if self._admission is None or scheduler.pause_state.paused:
+            return
+        try:
+            self._timer.on_step(scheduler.last_batch, time.monotonic())
+            self._admission.step(cache)
+        except Exception as e:  # in reading the queue or the tree, so on all ranks
+            log_failure("admitting the queued requests", e)
+            self._admission.reset()
+
+    def _free_slots(self, cache: Any) -> None:
+        """End all transfers, because a running request has outgrown its reserve and needs the slots that they hold."""
+        assert self._transfers is not None
+        wrapper = cache.linker
+        for handle in list(wrapper.prefetches):
+            wrapper.release_request(handle)
+        self._transfers.wait()
+
+        if wrapper.pending_offloads:
+            cache._commit_linker_offloads()
+        wrapper.check_prefetch_events()
+
     # Lookups.
 
-    def submit_lookup(self, rid: str, transfers: list[Any], peer_hint: str | None = None) -> Future[list[int]] | None:
-        """Start looking for the restorable prefix lengths. None is a miss."""
+    def submit_lookup(self, rid: str, transfers: list[Any], peer_hint: str | None = None) -> Future[Answer] | None:
+        """Start looking for the restorable prefix lengths. None is a miss, and also the answer on arrival."""
         if self._transfers is None:
             return None
         try:
-            hashes, first = self._begin_lookup(transfers)
-            found = self._transfers.lookup(hashes, first)
-            if self._exclusive is None:
-                return found
+            chain = callers.lookup_chain(_keys_of(transfers))
+            prompt = Prompt(keys.hash_keys(chain.keys), chain.first)
+            if self._admission is not None and self._admission.is_looking_up:
+                return self._hits.lookup(chain.request, prompt)
 
-            self._transfers.protect(hashes, first, found)
-            return self._exclusive.gate(found, _GATE_SHARE * self._load_timeout(len(_keys_of(transfers))))
+            self._record(self._session_of(chain), prompt.hashes[: chain.first * BLOCK_HASH_BYTES], prompt.hashes)
+            if self._admission is None:
+                return self._hits.lookup(chain.request, prompt)
+            self._hits.arrive(chain.request, prompt)
         except Exception as e:
             log_failure("lookup", e)
-            return None
+        return None
 
     def lookup(self, rid: str, transfers: list[Any]) -> list[int]:
         """Wait for the restorable prefix lengths. SGLang calls this only if prefetch_async_lookup is turned off."""
-        if self._transfers is None:
-            return []
-        try:
-            return self._transfers.lookup(*self._begin_lookup(transfers)).result()
-        except Exception as e:
-            log_failure("lookup", e)
-            return []
-
-    def _begin_lookup(self, transfers: list[Any]) -> tuple[bytes, int]:
-        """Open the request's session. Returns its hashes, and how many of them SGLang has."""
-        chain = callers.lookup_chain(_keys_of(transfers))
-        hashes = keys.hash_keys(chain.keys)
-        self._record(self._session_of(chain), hashes[: chain.first * BLOCK_HASH_BYTES], prompt=hashes)
-        return hashes, chain.first
+        answer = self.submit_lookup(rid, transfers)
+        return answer.result() if answer is not None else []
 
     def select_prefetch_path(
         self, result: list[int], num_pages: int, prefetch_size: Any, reduce: Callable[[torch.Tensor, Any], None]
-    ) -> tuple[int, Callable[[list[Any]], Future[bool] | None]]:
-        """Choose the longest prefix that all ranks have found.
+    ) -> tuple[int, Callable[[list[Any]], Future[bool] | None] | None]:
+        """Choose the longest prefix that all ranks have found, and give them rank 0's key for its reads.
 
-        SGLang's default does the same, but then repeats the lookup on its scheduler thread.
+        SGLang's default chooses the same prefix, but then repeats the lookup on its scheduler thread.
         """
-        found = torch.zeros(num_pages + 1, dtype=torch.int)
-        found[[0, *result]] = 1
-        reduce(found, torch.distributed.ReduceOp.MIN)
-        return int(found.nonzero()[-1]), self.prefetch
+        # One reduction by minimum carries both: a flag for each length, and then the key.
+        vote = torch.zeros(num_pages + 3, dtype=torch.int64)
+        vote[[0, *result]] = 1
+        vote[-2:] = _NO_KEY
+        if isinstance(result, Answer) and self._rank == 0:
+            vote[-2], vote[-1] = result.key.id + _KEY_OFFSET, int(result.key.due * 1e6)
+        reduce(vote, torch.distributed.ReduceOp.MIN)
+
+        pages = int(vote[:-2].nonzero()[-1])
+        if not pages:
+            return 0, None
+        assert isinstance(result, Answer)  # SGLang replaces it only with a miss
+        assert self._transfers is not None
+
+        # Count the hit as used, or the saves of the pages that it displaces might evict it from the node.
+        prompt, end = result.prompt, result.prompt.first + pages
+        if self._exclusive is not None:
+            self._transfers.touch(prompt.hashes[: end * BLOCK_HASH_BYTES], prompt.first)
+
+        if self._admission is not None:
+            has_room = self._admission.on_hit(result.request, end * self._page_tokens)
+            if not has_room:
+                return 0, None
+
+        key = LoadKey(int(vote[-2]) - _KEY_OFFSET, int(vote[-1]) / 1e6)
+        return pages, functools.partial(self._load, Turn(key, result.source, self._queued_timeout))
 
     # Loads.
 
-    def prefetch(self, transfers: list[Any]) -> Future[bool] | None:
+    def _load(self, turn: Turn, transfers: list[Any]) -> Future[bool] | None:
         """Start loading pages into the transfers' slots. None makes SGLang compute them."""
-        if self._transfers is None:
-            return None
+        assert self._transfers is not None
         try:
             chain = callers.load_chain(_keys_of(transfers))
             hashes = keys.hash_keys(chain.keys)
             session = self._session_of(chain)
             pages = Pages.of(chain, hashes, transfers, self.record_transfer_ready)
-            load = self._transfers.load(pages, self._load_timeout(len(chain.keys) - chain.first))
+            timeout = self._fetch_timeout + self._seconds_per_page * (len(chain.keys) - chain.first)
+            load = self._transfers.load(pages, timeout, turn)
         except Exception as e:
             log_failure("load", e)
             return None
 
-        def record(_: Future[bool]) -> None:
-            if not load.cancelled() and load.result():
+        def on_ended(_: Future[bool]) -> None:
+            if load.is_unwanted:
+                return
+            if load.result():
                 self._record(session, hashes)
+            else:
+                self._hits.on_load_failed(chain.request, len(chain.keys))
 
-        load.add_done_callback(record)
+        load.add_done_callback(on_ended)
         return load
-
-    def _load_timeout(self, pages: int) -> float:
-        return float(self._fetch_timeout + self._seconds_per_page * pages)
 
     # Layer-wise loads, which SGLang never queues in prefetch mode.
 
@@ -353,7 +514,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             return None
 
     def _record(self, params: SessionParams | None, stored: bytes, prompt: bytes = b"") -> None:
-        """Extend a session or a priority to the stored chain, and prefetch the session's prompt, in the background.
+        """Extend a session or a priority to the stored chain, in the background. prompt opens a new session.
 
         SGLang does not report the end of a request, so each call stands for a request of its own.
         """
@@ -385,7 +546,10 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     def close(self) -> None:
         transfers, self._transfers = self._transfers, None
         if transfers is not None:
+            if self._admission is not None:
+                self._admission.reset()
             transfers.close()
+            self._hits.close()
             self._forget_tree()
             if self._sessions is not None:
                 self._sessions.close()
@@ -396,6 +560,12 @@ def _among_workers(pinning: PinSettings, server_args: Any, pools: DevicePools) -
     """Add this rank's place among the workers that share the machine's driver, in all data-parallel replicas."""
     workers = max(server_args.tp_size * server_args.dp_size, pools.ranks)
     return dataclasses.replace(pinning, rank=pools.device.index or pools.rank, workers=workers)
+
+
+def _local_parts(server_args: Any, pools: DevicePools) -> int:
+    """Return a mask of the parts that the ranks on rank 0's server read."""
+    local_ranks = max(server_args.tp_size // server_args.nnodes, 1)
+    return sum(1 << index for index, part in enumerate(pools.parts) if min(part.ranks) < local_ranks)
 
 
 def _keys_of(transfers: list[Any]) -> list[str]:

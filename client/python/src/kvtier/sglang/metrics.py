@@ -25,9 +25,17 @@ def _series() -> tuple[Any, ...]:
         prometheus_client.Counter("sglang:kvtier_nan_blocks", NAN_BLOCKS_HELP),
         prometheus_client.Counter(
             "sglang:kvtier_unsaved_blocks",
-            "Blocks that SGLang evicted before an exclusive linker had saved them again.",
+            "Blocks that SGLang evicted although an exclusive linker had not saved them again, summed over the ranks.",
         ),
         prometheus_client.Counter("sglang:kvtier_ignored_fields", IGNORED_FIELDS_HELP),
+        prometheus_client.Counter(
+            "sglang:kvtier_eviction_wait_seconds",
+            "Time that rank 0's scheduler waited for an exclusive linker to save what SGLang evicted.",
+        ),
+        prometheus_client.Counter(
+            "sglang:kvtier_declined_tokens",
+            "Stored tokens that were computed, because loading would have taken longer.",
+        ),
     )
 
 
@@ -54,3 +62,11 @@ def count_unsaved_blocks(count: int) -> None:
 
 def count_ignored_field() -> None:
     _series()[4].inc()
+
+
+def count_eviction_wait(seconds: float) -> None:
+    _series()[5].inc(seconds)
+
+
+def count_declined_tokens(count: int) -> None:
+    _series()[6].inc(count)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,13 +37,13 @@ class Release:
         version = str(sglang.__version__)
         return TESTED_RELEASE if releases.SGLANG.includes(version) else f"untested-{version}"
 
-    def is_usable(self, adapter: type, requirements: Requirements) -> bool:
-        """Return whether the adapter may cache, and otherwise log why not.
+    def is_usable(self, adapter: type, requirements: Requirements, mismatches: Sequence[str] = ()) -> bool:
+        """Return whether the adapter may cache, and otherwise log why not. mismatches are those of its hooks.
 
         Raises:
             IncompatibleError: It may not, and the settings require the cache.
         """
-        problems = []
+        problems = list(mismatches)
         if self.name() != TESTED_RELEASE and not self.allow_untested:
             problems.append("this release is untested (set allow_untested_version to try it)")
         try:

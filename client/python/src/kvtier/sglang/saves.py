@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -22,7 +23,7 @@ from kvtier.sglang import keys, metrics, nans
 from kvtier.sglang.callers import Chain
 from kvtier.sglang.purges import PurgeFence
 from kvtier.sglang.transfers import Pages, Transfers, finished
-from kvtier.sglang.tree import Path, Span, Transfer, is_tree_node, queue_offload
+from kvtier.sglang.tree import Path, Span, Transfer, is_tree_node, lock, queue_offload
 from kvtier.types import BLOCK_HASH_BYTES, Retention, unpack_hashes
 
 _MAX_FAULTY_KEYS = 1 << 16  # beyond that, the oldest fault is forgotten until a save finds it again
@@ -42,7 +43,9 @@ class _Save:
     """A save that all ranks have queued. If it could not start on this rank, it has failed and has no hashes."""
 
     chain: Chain  # its keys end with those of the save
-    unlock: Callable[[], None] | None = None  # set if the save is a repeated one, whose tree node the linker holds
+    is_repeated: bool = False  # SGLang has not asked for it
+    unlock: Callable[[], None] | None = None  # set if the linker holds its tree node
+    revoked: threading.Event | None = None  # as in SaveJob; set if SGLang is evicting its tree node
     hashes: bytes = b""  # of the whole chain
     result: Future[bool] = dataclasses.field(default_factory=lambda: finished(False))
     findings: Findings = dataclasses.field(default_factory=Findings)  # of this rank
@@ -172,17 +175,28 @@ class Saves:
         self._advance(request, last.end)
 
         if self._offers_prefix:
-            self.repeat(path, last, [path.attention(first, last), *path.resume_pages(last)], permit, request)
+            self._repeat(path, last, [path.attention(first, last), *path.resume_pages(last)], permit, request)
         elif all(map(path.is_saved, path.spans)):  # otherwise the state could follow a NaN that no save has seen
-            self.repeat(path, last, path.resume_pages(last), permit, request)
+            self._repeat(path, last, path.resume_pages(last), permit, request)
 
-    def repeat(self, path: Path, last: Span, transfers: list[Transfer], permit: Permit, request: Any = None) -> None:
+    def _repeat(self, path: Path, last: Span, transfers: list[Transfer], permit: Permit, request: Any) -> None:
         """Queue a save that SGLang has not asked for. All its transfers end with the tree node `last`."""
         if not transfers:
             return
-        first = last.end - max(len(transfer.keys) for transfer in transfers)
-        chain = Chain(path.keys[: last.end], first, request=request)
-        self._append(_Save(chain, unlock=queue_offload(path.cache, last.node)), transfers, permit)
+        save = _Save(_chain_of(path, last, transfers, request), is_repeated=True, unlock=lock(path.cache, last.node))
+        queue_offload(path.cache)
+        self._append(save, transfers, permit)
+
+    def save_evicted(self, path: Path, last: Span, permit: Permit, revoked: threading.Event) -> Future[bool]:
+        """Queue a save of a tree node that SGLang is evicting, and return its result on this rank.
+
+        Nothing holds its slots. Before SGLang can reuse them, the caller must wait for the result or set revoked.
+        """
+        transfers = [path.attention(last.start, last), *path.resume_pages(last)]
+        save = _Save(_chain_of(path, last, transfers), is_repeated=True, revoked=revoked)
+        queue_offload(path.cache)
+        self._append(save, transfers, permit)
+        return save.result
 
     def _append(self, save: _Save, transfers: Sequence[Any], permit: Permit) -> None:
         """Queue a save. It fails without a copy if it has no transfers, or if its chain holds a NaN."""
@@ -198,7 +212,7 @@ class Saves:
             save.hashes = keys.hash_keys(chain.keys)
             pages = Pages.of(chain, save.hashes, transfers, self._record_ready)
             save.result = self._transfers.save(
-                job_id, pages, permit.began_after, permit.retention, save.set_findings, permit.local
+                job_id, pages, permit.began_after, permit.retention, save.set_findings, permit.local, save.revoked
             )
         except Exception as e:
             log_failure("save", e)
@@ -230,7 +244,7 @@ class Saves:
 
         # SGLang keeps no record of a repeated save, and one fails routinely while another request is writing
         # the same prefix. Real failures have been logged.
-        if save.unlock is not None:
+        if save.is_repeated:
             return True
         if save.result.result():
             self._on_saved(save.chain, save.hashes)
@@ -295,3 +309,9 @@ class Saves:
         self.settled = self.queued
         self._offered.clear()
         self._faulty_keys.clear()
+
+
+def _chain_of(path: Path, last: Span, transfers: list[Transfer], request: Any = None) -> Chain:
+    """Return the chain of transfers that all end with one tree node. A window may begin before that node."""
+    first = last.end - max(len(transfer.keys) for transfer in transfers)
+    return Chain(path.keys[: last.end], first, request=request)

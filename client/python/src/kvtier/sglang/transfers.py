@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
+import threading
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from concurrent.futures import Future
@@ -14,7 +15,9 @@ from typing import Any, TypeVar
 import torch
 
 from kvtier._integration import blocks
-from kvtier._integration.jobs import BlockIDs, LoadJob, SaveJob
+from kvtier._integration.admission import slowest_tier
+from kvtier._integration.fetch_queue import ORDERED_THREADS
+from kvtier._integration.jobs import BlockIDs, LoadJob, SaveJob, Turn
 from kvtier._integration.link import NodeLink
 from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
@@ -60,6 +63,42 @@ class Pages:
         return cls(chain.first, hashes[start:], slots, ready(), parent)
 
 
+@dataclass(frozen=True)
+class Found:
+    """The result of a lookup."""
+
+    lengths: Sequence[int]  # the numbers of blocks that can be restored, in ascending order
+    source: Tier = Tier.RAM  # as in Turn, for the longest
+
+    @property
+    def longest(self) -> int:
+        return self.lengths[-1] if self.lengths else 0
+
+
+MISS = Found(())
+
+
+class LoadResult(Future[bool]):
+    """The result of a load. SGLang cancels it when it aborts the request, or when its prefetch_policy ends the wait.
+
+    A running load still has to finish, because SGLang frees its slots then. But it may have been queued for minutes.
+
+    Attributes:
+        is_unwanted: SGLang has tried to cancel it.
+    """
+
+    def __init__(self, stop: Callable[[], object]) -> None:
+        super().__init__()
+        self.is_unwanted = False
+        self._stop = stop
+
+    def cancel(self) -> bool:
+        if not self.is_unwanted and not self.done():
+            self.is_unwanted = True
+            self._stop()
+        return super().cancel()
+
+
 class Transfers:
     """Runs SGLang's requests on the shared Loader and Saver. Only `find` and `wait` block.
 
@@ -84,7 +123,15 @@ class Transfers:
         self._saver = Saver(
             link, pools.rank, pools.shards, save_copier, self._on_saved, pools.checks, self._findings.__setitem__
         )
-        self._loader = Loader(link, pools.shards, load_copiers, self._on_loaded, device_kind="", in_place_tier=Tier.RAM)
+        self._loader = Loader(
+            link,
+            pools.shards,
+            load_copiers,
+            self._on_loaded,
+            device_kind="",
+            in_place_tier=Tier.RAM,
+            waiting_threads=ORDERED_THREADS,
+        )
         self._lookup_threads = start_pool(_LOOKUP_THREADS, "kvtier-lookup")
         self._starter = blocks.start_device_pool(1, "kvtier-start", pools.device)  # waits for slot indices
         self._load_ids = itertools.count()
@@ -93,30 +140,31 @@ class Transfers:
         self._unfinished: set[Future[Any]] = set()
         self._lookup_threads.submit(link.namespace)  # after a failure, the first lookup tries again
 
-    def lookup(self, chain: bytes, first: int) -> Future[list[int]]:
+    def lookup(self, chain: bytes, first: int, counted: bool) -> Future[Found]:
         """Run `find` in the background, unless the node's presence index has the answer."""
         client, ns = self._link.client, self._link.registered
         client.wait_ready(0)  # raises without waiting if the node is down or hung
-        if ns is not None and (lengths := self._lengths(functools.partial(client.peek, ns), chain, first)) is not None:
-            return finished(lengths)
-        return self._track(self._lookup_threads.submit(self.find, chain, first))
+        if ns is not None and (found := self._search(functools.partial(client.peek, ns), chain, first, counted)):
+            return finished(found)
+        return self.track(self._lookup_threads.submit(self.find, chain, first, counted))
 
-    def find(self, chain: bytes, first: int) -> list[int]:
-        """Return the numbers of blocks from `first` on that all ranks could restore. A failure is a miss."""
+    def find(self, chain: bytes, first: int, counted: bool = False) -> Found:
+        """Return what all ranks could restore from block `first` on. A failure is a miss."""
         try:
             lookup = functools.partial(self._link.client.lookup, self._link.namespace())
-            return self._lengths(lookup, chain, first) or []
+            return self._search(lookup, chain, first, counted) or MISS
         except Exception as e:
             log_failure("lookup", e)
-            return []
+            return MISS
 
-    def _lengths(self, lookup: Callable[..., Prefix | None], chain: bytes, first: int) -> list[int] | None:
-        """Return restorable lengths in ascending order, or None if lookup has no answer."""
-        prefix = lookup(chain, first_block=first, counted=self._pools.rank == 0)
+    def _search(self, lookup: Callable[..., Prefix | None], chain: bytes, first: int, counted: bool) -> Found | None:
+        """Return the restorable lengths, or None if lookup has no answer."""
+        prefix = lookup(chain, first_block=first, counted=counted)
         if prefix is None:
             return None
+        source = slowest_tier(prefix.tiers[: prefix.usable_blocks])
         if not self._is_sparse:
-            return list(range(1, prefix.usable_blocks + 1))
+            return Found(range(1, prefix.usable_blocks + 1), source)
 
         # A shorter prefix needs other windows and states. All ranks look up all parts, so they
         # disagree only while blocks arrive or leave, and a few lengths are enough to find a common one.
@@ -125,34 +173,34 @@ class Transfers:
             lengths.insert(0, prefix.usable_blocks)
             shorter = chain[: (first + prefix.usable_blocks - 1) * BLOCK_HASH_BYTES]
             prefix = lookup(shorter, first_block=first, counted=False)
-        return lengths
+        return Found(lengths, source)
 
     def touch(self, chain: bytes, first: int, exclusive: bool = False) -> None:
         """Report the blocks from `first` on as `Client.touch` does."""
         if self._link.registered is not None:
             self._link.client.touch(self._link.registered, chain, first_block=first, exclusive=exclusive)
 
-    def protect(self, chain: bytes, first: int, found: Future[list[int]]) -> None:
-        """Count a lookup's hit as used before any later save starts, so that such a save does not evict it."""
+    def load(self, pages: Pages, timeout: float, turn: Turn) -> LoadResult:
+        """Start a load. The result is whether every page arrived, and no slot is written after it.
 
-        def run() -> None:
-            if lengths := found.result():  # `find` bounds its calls
-                self.touch(chain[: (first + lengths[-1]) * BLOCK_HASH_BYTES], first)
-
-        self._starter.submit(run)
-
-    def load(self, pages: Pages, timeout: float) -> Future[bool]:
-        """Start a load. The result is whether every page arrived, and no slot is written after it."""
+        timeout and turn are as in LoadJob. Cancelling the future also ends a load that waits for the node.
+        """
         if missing := {shard.group for shard in self._pools.shards} - pages.slots.keys():
             raise InvalidError(f"SGLang has allocated no slots in pool {GROUPS[min(missing)]}")
         name = str(next(self._load_ids))
 
-        def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
+        # The starter's thread keeps the cancellation from overtaking the start.
+        result = LoadResult(functools.partial(self._starter.submit, self._loader.cancel, turn.key))
+
+        def start(hashes: list[bytes], ids: BlockIDs) -> None:
             self._loads[name] = result
-            job = LoadJob(name, pages.first, hashes, ids, timeout, force=False, in_memory=False, keeps_prefix=False)
+            job = LoadJob(
+                name, pages.first, hashes, ids, timeout, force=False, in_memory=False, keeps_prefix=False, turn=turn
+            )
             self._loader.submit(job, pages.ready)
 
-        return self._start("load", pages, start)
+        self._start("load", pages, start, result)
+        return result
 
     def save(
         self,
@@ -162,32 +210,38 @@ class Transfers:
         retention: Retention | None,
         report: Callable[[Findings], None],
         local: bool,
+        revoked: threading.Event | None,
     ) -> Future[bool]:
         """Start a save. All ranks must give it the same ID, which selects the writer of replicated pages.
 
-        If the save starts, report is called on another thread before the result is set. local is as in SaveJob.
+        If the save starts, report is called on another thread before the result is set. local and revoked are as in
+        SaveJob.
         """
+        result: Future[bool] = Future()
 
-        def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
+        def start(hashes: list[bytes], ids: BlockIDs) -> None:
             self._saves[job_id] = result, report
-            job = SaveJob(job_id, pages.first, hashes, ids, retention, began_after, pages.parent, local=local)
+            job = SaveJob(
+                job_id, pages.first, hashes, ids, retention, began_after, pages.parent, local=local, revoked=revoked
+            )
             self._saver.submit([job], pages.ready)
 
-        return self._start("save", pages, start)
+        self._start("save", pages, start, result)
+        return result
 
     def discard(self, job_id: int, hashes: list[bytes], ready: Any) -> None:
         """Drop blocks in the background, after the saves so far. ready is a TransferReady."""
-        self._saves[job_id] = self._track(Future()), lambda _: None
+        self._saves[job_id] = self.track(Future()), lambda _: None
         self._starter.submit(self._saver.submit, [SaveJob(job_id, 0, [], {}, discards=hashes)], ready)
 
     def _start(
-        self, operation: str, pages: Pages, start: Callable[[list[bytes], BlockIDs, Future[bool]], None]
-    ) -> Future[bool]:
+        self, operation: str, pages: Pages, start: Callable[[list[bytes], BlockIDs], None], result: Future[bool]
+    ) -> None:
         """Call start on a background thread, once the slot indices have reached the host."""
-        result: Future[bool] = self._track(Future())
+        self.track(result)
 
         def run() -> None:
-            if not result.set_running_or_notify_cancel():  # from here on, SGLang cannot cancel it
+            if not result.set_running_or_notify_cancel():
                 return
             try:
                 pages.ready.synchronize_indices()
@@ -196,13 +250,12 @@ class Transfers:
                     group: [0] * (len(hashes) - count) + self._pools.block_ids(group, slots.numpy(), count)
                     for group, (count, slots) in pages.slots.items()
                 }
-                start(hashes, ids, result)
+                start(hashes, ids)
             except Exception as e:
                 log_failure(operation, e)
                 result.set_result(False)
 
         self._starter.submit(run)
-        return result
 
     def _on_loaded(self, load: Load) -> None:
         self._loads.pop(load.job.request).set_result(load.complete)
@@ -212,7 +265,8 @@ class Transfers:
         report(self._findings.pop(job_id))
         result.set_result(not failed_mask)
 
-    def _track(self, future: Future[T]) -> Future[T]:
+    def track(self, future: Future[T]) -> Future[T]:
+        """Make `wait` wait for a future, and return it."""
         self._unfinished.add(future)
         future.add_done_callback(self._unfinished.discard)
         return future
@@ -222,6 +276,7 @@ class Transfers:
         futures.wait(self._unfinished.copy())
 
     def close(self) -> None:
+        self._loader.cancel_all()
         self.wait()
         self._lookup_threads.shutdown()
         self._starter.shutdown()

@@ -119,20 +119,23 @@ def is_tree_node(node: Any) -> bool:
     return isinstance(node, int)
 
 
-def queue_offload(cache: Any, node: int) -> Callable[[], None]:
-    """Lock a tree node, and make SGLang expect one more offload from the linker. Returns what unlocks the node.
+def lock(cache: Any, node: int) -> Callable[[], None]:
+    """Keep SGLang from evicting the path to a tree node. Returns what unlocks it."""
+    return functools.partial(cache.dec_lock_ref, node, cache.inc_lock_ref(node).to_dec_params())
+
+
+def queue_offload(cache: Any) -> None:
+    """Make SGLang expect one more offload from the linker.
 
     SGLang then compares the ranks' results, polls while it is paused, and neither flushes nor releases its
     memory until the offload has ended. It does none of that for `publish_inserted_kv`.
 
-    SGLang's own entry holds the root, because SGLang identifies an offload by the node that it holds, and may
-    queue one of its own for this node.
+    The entry holds the root, because SGLang identifies an offload by the tree node that it holds, and may
+    queue one of its own for the same pages.
     """
     from sglang.srt.mem_cache.unified_cache.unified_cache_linker import _PendingOffload
 
     root = cache.root_node_handle()
     root_lock = cache.inc_lock_ref(root).to_dec_params()
-    node_lock = cache.inc_lock_ref(node).to_dec_params()
     cache.linker.pending_offloads.append(_PendingOffload(root, root_lock, [], time.perf_counter()))
     cache.linker.next_offload_seq += 1
-    return functools.partial(cache.dec_lock_ref, node, node_lock)

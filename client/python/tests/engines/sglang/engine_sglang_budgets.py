@@ -20,6 +20,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -117,6 +118,20 @@ def test_transfers_wait_for_the_device(lazy_device: LazyDevice, engines: Any, no
     forward.synchronize()
     (rank,) = engine.ranks
     assert rank.cached_tokens(rank.request(tokens)) == 5 * PAGE
+
+
+def test_threads_sleep_while_they_wait_for_the_device(engines: Any, node: Node, monkeypatch: Any) -> None:  # noqa: F811
+    """CUDA spins on an event unless it is a blocking one."""
+    recorded = []
+
+    def create_event(blocking: bool = False) -> Any:
+        return SimpleNamespace(record=lambda stream=None: recorded.append((stream, blocking)))
+
+    linker = engines(node, pool=sglang_ranks.attention_pool(device="cuda")).ranks[0].linker
+    linker.forward_stream = "forward"
+    monkeypatch.setattr(unified_cache_linker, "device_module", SimpleNamespace(Event=create_event))
+    linker.record_transfer_ready()
+    assert recorded == [(None, True), ("forward", True)]
 
 
 def test_cpu_copies_are_explained(engines: Any, nodes: Nodes, caplog: Any) -> None:  # noqa: F811

@@ -29,6 +29,7 @@ from test_session_tracker import block_priorities, find_session, session_terms, 
 import kvtier
 from kvtier.sglang import keys, release, weights
 from kvtier.sglang.device_pools import DevicePools
+from kvtier.sglang.transfers import Found
 
 KINDS = ("gqa", "mla", "indexer", "window", "states", "states and mla", "gqa draft", "mla draft")
 
@@ -251,7 +252,7 @@ def test_ranks_agree_without_another_lookup(engines: Any, node: Node, monkeypatc
     tokens = prompt(4)
     engines(node, "gqa", (0, 1)).compute(tokens)
     reader = engines(node, "gqa", (0, 1))
-    monkeypatch.setattr(reader.ranks[1].linker._transfers, "_lengths", lambda *_: [1, 2])
+    monkeypatch.setattr(reader.ranks[1].linker._transfers, "_search", lambda *_: Found([1, 2]))
     monkeypatch.setattr(type(reader.ranks[0].linker), "lookup", raise_error)
     assert reader.restore(tokens) == 2 * PAGE
 

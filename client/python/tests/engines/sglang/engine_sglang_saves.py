@@ -9,9 +9,11 @@ import sglang_engine  # isort: split
 
 import functools
 import random
+import threading
 import zlib
 from array import array
 from collections.abc import Callable, Iterator, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import prometheus_client
@@ -24,6 +26,8 @@ from sglang.srt import runtime_context
 from sglang.srt.managers.io_struct import OpenSessionReqInput, SessionParams
 from sglang.srt.mem_cache.base_prefix_cache import EvictParams
 from sglang_engine import PAGE_BYTES, PAGE_TOKENS, in_parent, metrics, on_ranks
+
+from kvtier.sglang import exclusive as exclusive_cache
 
 MODELS = list(sglang_engine.MODELS)
 DEVICE_PAGES = 256
@@ -255,7 +259,7 @@ def test_caches_add_up(run: Run, exclusive: bool, together: int) -> None:
 
 
 @each_model
-def test_pages_are_saved_again_before_the_engine_evicts_them(run: Run, model: str) -> None:
+def test_pages_are_saved_again_when_the_engine_evicts_them(run: Run, model: str) -> None:
     def scenario(server: Server) -> tuple[list[int], float]:
         prompts = [SYSTEM + text(seed, 20) for seed in range(4)]
         for prompt in prompts:
@@ -267,7 +271,7 @@ def test_pages_are_saved_again_before_the_engine_evicts_them(run: Run, model: st
     assert run(scenario, model, True, ranks=2) == ([45] * 4, 0)
 
 
-def test_load_waits_until_what_it_displaces_is_saved(run: Run) -> None:
+def test_what_a_load_displaces_is_saved(run: Run) -> None:
     def scenario(server: Server) -> list[int]:
         held, long = [text(seed, 30) for seed in range(7)], text(9, 200)
         server.hit(long)
@@ -283,21 +287,17 @@ def test_load_waits_until_what_it_displaces_is_saved(run: Run) -> None:
     assert run(scenario, "dense", True) == [30] * 4
 
 
-@pytest.mark.parametrize("holder", ["long reply", "streaming session"])
-def test_locked_prompt_does_not_hide_what_is_evicted_instead(run: Run, holder: str) -> None:
-    """The first prompt is the coldest, but SGLang cannot evict it."""
+def test_streaming_session_is_served_beside_evictions(run: Run) -> None:
+    """Such a session locks its prompt, and its requests match a stand-in for a tree node."""
 
     def scenario(server: Server) -> int:
-        if holder == "long reply":
-            server.engine.submit(text(1, 100)).sampling_params.max_new_tokens = 1000
-        else:
-            session = OpenSessionReqInput(capacity_of_str_len=100_000, session_id="s", streaming=True)
-            server.engine.scheduler.open_session(session)
-            server.hit(text(1, 100), session_params=SessionParams(id="s"))
+        session = OpenSessionReqInput(capacity_of_str_len=100_000, session_id="s", streaming=True)
+        server.engine.scheduler.open_session(session)
+        server.hit(text(1, 100), session_params=SessionParams(id="s"))
         server.hit(text(2, 30))
         server.restart_node()
         server.displace()
-        assert server.engine.cache.protected_size() >= 96 * PAGE_TOKENS  # its whole chunks
+        assert server.hit(text(3, 5), session_params=SessionParams(id="s")) == 100
         return server.hit(text(2, 30))
 
     assert run(scenario, "dense", True) == 30
@@ -362,14 +362,69 @@ def test_requests_wait_while_slow_saves_hold_all_states(run: Run, exclusive: boo
     run(scenario, "recurrent", exclusive)
 
 
-def test_eviction_without_a_save_is_counted(run: Run) -> None:
+@pytest.mark.parametrize("policy", ["lru", "lfu", "fifo"])
+def test_any_eviction_saves_its_pages(run: Run, policy: str) -> None:
+    def scenario(server: Server) -> tuple[int, float]:
+        server.hit(text(1, 30))
+        server.restart_node()
+        server.engine.cache.evict(EvictParams(num_tokens=30 * PAGE_TOKENS))
+        assert counter("eviction_wait_seconds") > 0
+        return server.stored(text(1, 30)), counter("unsaved_blocks")
+
+    assert run(scenario, "dense", True, f"--radix-eviction-policy {policy}") == (30, 0)
+
+
+@each_model
+def test_copy_that_ends_after_its_slots_are_reused_is_not_committed(run: Run, node: Node, model: str) -> None:
+    """The scheduler gives up while the node has granted staging memory, and the first copy is about to begin."""
+
     def scenario(server: Server) -> float:
         server.hit(text(1, 30))
+        server.restart_node()
+        copier = server.linker._transfers._saver._copier
+        is_copying, may_copy = threading.Event(), threading.Event()
+        copy = copier.save
+        copier.save = lambda *args: (is_copying.set(), may_copy.wait(), copy(*args))
+        wait = exclusive_cache.futures.wait
+        exclusive_cache.futures = SimpleNamespace(wait=lambda saves, _: (is_copying.wait(), wait(saves, 0))[1])
+
         server.engine.cache.evict(EvictParams(num_tokens=30 * PAGE_TOKENS))
-        server.displace()
+        server.hit(text(2, 200), custom_params=NOT_STORED, settle=False)
+        may_copy.set()
+        server.engine.flush()
         return counter("unsaved_blocks")
 
-    assert run(scenario, "dense", True) == 30
+    assert run(scenario, model, True) == 30
+    assert not metrics(node, "kvtier_cache_written_bytes_total")
+
+
+def test_evictions_of_one_step_share_its_wait_for_a_frozen_node(run: Run) -> None:
+    """The clock is fake, and advances by each wait's timeout."""
+    default_wait = exclusive_cache._MAX_STEP_WAIT
+
+    def scenario(server: Server) -> list[float]:
+        for seed in range(6):
+            server.hit(text(seed, 10))
+        server.engine.step()
+        in_parent("freeze")
+
+        timeouts: list[float] = []
+        wait = exclusive_cache.futures.wait
+        exclusive_cache._MAX_STEP_WAIT = default_wait
+        exclusive_cache.time = SimpleNamespace(monotonic=lambda: sum(timeouts))
+        exclusive_cache.futures = SimpleNamespace(wait=lambda saves, limit: (timeouts.append(limit), wait(saves, 0))[1])
+
+        waits = []
+        for _ in range(2):
+            before = sum(timeouts)
+            for _ in range(3):
+                server.engine.cache.evict(EvictParams(num_tokens=10 * PAGE_TOKENS))
+            waits.append(sum(timeouts) - before)
+            server.engine.step(settle=False)
+        assert counter("unsaved_blocks") == 60
+        return waits
+
+    assert all(0 < wait <= 0.5 for wait in run(scenario, "dense", True, ranks=2))
 
 
 @pytest.mark.parametrize("node", ["16MiB"], indirect=True)
@@ -537,7 +592,8 @@ def test_repeated_save_keeps_the_engine_from_releasing_its_memory(run: Run, excl
         in_parent("freeze")
         before = len(server.saves)
         if exclusive:
-            server.hit(text(3, 205), custom_params=NOT_STORED, settle=False)  # leaves less than two chunks free
+            exclusive_cache._MAX_STEP_WAIT = 0
+            server.hit(text(3, 240), custom_params=NOT_STORED, settle=False)  # evicts the prompt
         else:
             server.hit(SYSTEM, settle=False)
         assert len(server.saves) > before
@@ -556,8 +612,10 @@ def test_repeated_save_keeps_the_engine_from_releasing_its_memory(run: Run, excl
 @pytest.mark.parametrize("fault", ["hang", "restart"])
 def test_two_ranks_serve_while_the_node_fails(run: Run, model: str, exclusive: bool, fault: str) -> None:
     """The linker has its default timeouts, and the ranks notice the fault at different times."""
+    default_wait = exclusive_cache._MAX_STEP_WAIT
 
     def scenario(server: Server) -> None:
+        exclusive_cache._MAX_STEP_WAIT = default_wait
         rng = random.Random(1)
         conversations = [SYSTEM + text(seed, 10) for seed in range(12)]
 

@@ -15,7 +15,6 @@ These must hold:
 
 from __future__ import annotations
 
-import os
 import random
 from collections import Counter
 from collections.abc import Iterator
@@ -24,7 +23,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from conftest import LAYOUT, eventually, lease_count
+from conftest import LAYOUT, eventually, lease_count, seeds
 from engine_vllm_child import BLOCK
 from engine_vllm_runner import STALE_NAN_WORD, STALE_WORD
 from engine_vllm_sim import CHUNK
@@ -53,11 +52,6 @@ BURSTS = 2
 PROBES = 4  # conversations whose next turn is checked
 NO_STORE = {"kvtier": {"store": False}}
 FILLER = replace(LAYOUT, block_tokens=4096, parts=(kvtier.Part("kv", 256 << 10),))
-
-
-def _seeds() -> range:
-    first, _, last = (os.environ.get("KVTIER_SEEDS") or "0-29").partition("-")
-    return range(int(first), int(last or first) + 1)
 
 
 @dataclass(frozen=True)
@@ -387,7 +381,7 @@ def events(request: pytest.FixtureRequest) -> Iterator[Counter[str]]:
     assert counts["seeds"] < 30 or all(counts.values())
 
 
-@pytest.mark.parametrize("seed", _seeds())
+@pytest.mark.parametrize("seed", seeds())
 def test_random_traffic(
     rig: Rig,
     nodes: Nodes,

@@ -1,0 +1,355 @@
+"""Finds a queued request's hit, decides whether it is loaded or computed, and prefetches it into the node's RAM.
+
+Every rank looks a request up, but only rank 0 decides. It then reports no more than the node has admitted, and the
+ranks load the longest prefix that all have reported. So unlike `admission`, this module may use clocks and the node's
+answers, but nothing here starts a lookup in SGLang or a collective.
+
+Decisions and prefetches share one thread. So each decision sees the earlier ones, and a load's admission, prefetch
+and end reach the node in order. Block indexes count from the start of the prompt.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Any
+
+from kvtier._integration.admission import max_wait, new_load_key
+from kvtier._integration.link import NodeLink
+from kvtier._integration.logs import log_failure
+from kvtier._integration.prefill import MIN_SAMPLE_TOKENS, PrefillRate
+from kvtier._util.threads import start_pool
+from kvtier.errors import KvtierError
+from kvtier.prefetch import Ticket
+from kvtier.sglang import metrics
+from kvtier.sglang.transfers import MISS, Found, Transfers
+from kvtier.types import BLOCK_HASH_BYTES, LoadKey, Tier
+
+# The queued requests to prefetch for. The node also limits the bytes, by the tenant's prefetch budget.
+_PREFETCH_WINDOW = 32
+
+
+@dataclass(frozen=True)
+class Prompt:
+    """What a lookup asks for."""
+
+    hashes: bytes  # from the prompt's first block
+    first: int  # SGLang has the earlier blocks
+
+    def until(self, end: int) -> bytes:
+        """Return the hashes of the blocks [first, end)."""
+        return self.hashes[self.first * BLOCK_HASH_BYTES : end * BLOCK_HASH_BYTES]
+
+
+class Answer(list[int]):
+    """The lengths that a lookup gives to SGLang. It hands them back, and the linker needs the rest for the load."""
+
+    def __init__(self, found: Found, request: Any, prompt: Prompt, key: LoadKey) -> None:
+        super().__init__(found.lengths)
+        self.source = found.source
+        self.request = request
+        self.prompt = prompt
+        self.key = key  # only rank 0's is used
+
+
+@dataclass(frozen=True)
+class _Decision:
+    first: int  # of the blocks that the node has considered
+    limit: int | None  # the end of the blocks to load if the hit is declined, and otherwise None
+    key: LoadKey
+
+
+@dataclass(eq=False)
+class _Hit:
+    """The hit of one queued request."""
+
+    tokens: int = 0  # of the request
+    arrival: float = field(default_factory=time.time)
+
+    # Written by the scheduler thread.
+    prompt: Prompt | None = None  # as of the latest lookup, including the one that is declined on arrival
+    is_counted: bool = False  # in the node's hit rate
+    needs_end: bool = False  # the decision thread has been given the hit since `end_load`
+    has_ended: bool = False  # the request has left the queue
+
+    # Written when a load ends.
+    failed_end: int | None = None  # the end of a load that has failed on this rank
+
+    # Written by the decision thread.
+    decision: _Decision | None = None
+    ticket: Ticket | None = None  # of its latest prefetch
+
+    # Written by several.
+    end: int = 0  # of the prefix that the request will not compute, as far as that is known
+    needs_prefetch: bool = True
+
+
+def unfinished_prefill(scheduler: Any) -> int:
+    """Return the tokens that SGLang has yet to prefill for the request that it has begun."""
+    request = scheduler.chunked_req
+    return int(len(request.full_untruncated_fill_ids) - request.extend_end) if request is not None else 0
+
+
+class PrefillTimer:
+    """Samples the time during which a prefill is in flight. Used on the scheduler thread."""
+
+    def __init__(self, rate: PrefillRate, overlaps: bool) -> None:
+        """overlaps says that SGLang waits for a batch only after it has launched the next one."""
+        self._rate = rate
+        self._overlaps = overlaps
+        self._last_step = 0.0
+        self._in_flight = 0  # tokens
+        self._seconds = 0.0  # that no sample includes yet
+
+    def on_step(self, last_batch: Any, now: float) -> None:
+        """Sample the step that has just ended, given the batch that it has launched, if any."""
+        is_prefill = last_batch and last_batch.forward_mode.is_extend()
+        launched = last_batch.extend_num_tokens if is_prefill else 0
+        if launched < MIN_SAMPLE_TOKENS:
+            launched = 0
+
+        if launched or self._in_flight:
+            self._seconds += now - self._last_step
+        self._last_step = now
+
+        ended = self._in_flight if self._overlaps else launched
+        self._in_flight = launched if self._overlaps else 0
+        if ended:
+            self._rate.record(ended, self._seconds)
+            self._seconds = 0.0
+
+
+class Hits:
+    """The hits of the queued requests, on one rank. The scheduler thread calls it."""
+
+    def __init__(
+        self,
+        link: NodeLink,
+        transfers: Transfers,
+        rate: PrefillRate,
+        *,
+        rank: int,
+        local_parts: int,
+        block_tokens: int,
+        running_prefill: Callable[[], int],
+    ) -> None:
+        """Start without requests.
+
+        Args:
+            link: Reaches the node.
+            transfers: Runs the lookups.
+            rate: The engine's prefill throughput.
+            rank: Rank 0 decides and prefetches for all.
+            local_parts: The parts that the ranks on this server read.
+            block_tokens: SGLang's page size.
+            running_prefill: Returns the tokens that the running requests have yet to prefill.
+        """
+        self._link = link
+        self._transfers = transfers
+        self._rate = rate
+        self._decides = rank == 0
+        self._local_parts = local_parts
+        self._block_tokens = block_tokens
+        self._running_prefill = running_prefill
+
+        self._thread = start_pool(1, "kvtier-prefetch")
+        self._hits: dict[Any, _Hit] = {}  # by request
+        self._prefetching: Future[None] | None = None
+        self._is_ram_full = False  # the node has refused a prefetch, and no load has ended since
+
+    # A request's stay in the queue.
+
+    def begin(self, request: Any) -> None:
+        self.end(request)
+        self._hits[request] = _Hit(len(request.origin_input_ids) + len(request.output_ids))
+
+    def arrive(self, request: Any, prompt: Prompt) -> None:
+        """Note what a request lacks on arrival."""
+        if (hit := self._hits.get(request)) is not None:
+            hit.prompt = prompt
+            hit.end = prompt.first
+
+    def on_load_failed(self, request: Any, end: int) -> None:
+        """Note that a load up to a block has failed. Any thread may call this."""
+        if (hit := self._hits.get(request)) is not None:
+            hit.failed_end = end
+
+    def end_load(self, request: Any) -> None:
+        """Free what a request holds on the node, once all ranks have ended its load or found nothing to load."""
+        hit = self._hits.get(request)
+        if hit is None:
+            return
+        hit.needs_prefetch = False
+        if hit.needs_end:
+            hit.needs_end = False
+            self._submit(self._release, hit)
+
+    def end(self, request: Any) -> None:
+        """Forget a request that has left the queue. Idempotent."""
+        if (hit := self._hits.get(request)) is not None:
+            hit.has_ended = True
+            self.end_load(request)
+            del self._hits[request]
+
+    def close(self) -> None:
+        self._thread.shutdown()
+
+    def _submit(self, job: Callable[..., None], *args: Any) -> Future[None]:
+        return self._transfers.track(self._thread.submit(job, *args))
+
+    # Lookups.
+
+    def lookup(self, request: Any, prompt: Prompt) -> Future[Answer]:
+        """Start a lookup. It waits for a decision only if the hit is on a disk or a peer.
+
+        Raises:
+            UnavailableError: The node is down or hung.
+        """
+        hit = self._hits.get(request) or _Hit()
+        finding = self._transfers.lookup(prompt.hashes, prompt.first, counted=self._decides and not hit.is_counted)
+        hit.is_counted = True
+        hit.prompt = prompt
+        hit.needs_prefetch = True
+
+        is_in_memory = finding.done() and finding.result().source is Tier.RAM
+        hit.needs_end |= self._decides and not is_in_memory
+
+        # SGLang cannot cancel the lookup, but its calls are bounded.
+        answer: Future[Answer] = self._transfers.track(Future())
+        answer.set_running_or_notify_cancel()
+
+        def finish(found: Found, key: LoadKey) -> None:
+            hit.end = prompt.first + found.longest
+            answer.set_result(Answer(found, request, prompt, key))
+
+        def on_found(_: object) -> None:
+            # After a failed load, a shorter hit shows that pages had been evicted. The same one would fail again.
+            found = finding.result()
+            if hit.failed_end is not None and prompt.first + found.longest >= hit.failed_end:
+                found = MISS
+
+            if self._decides and found.source is not Tier.RAM:
+                self._thread.submit(lambda: finish(*self._admit(hit, prompt, found)))
+            else:
+                finish(found, self._new_key(hit, found.longest))
+
+        finding.add_done_callback(on_found)
+        return answer
+
+    def _new_key(self, hit: _Hit, blocks: int) -> LoadKey:
+        return new_load_key(hit.arrival, blocks * self._block_tokens / self._rate.for_ordering)
+
+    # Prefetches.
+
+    def prefetch(self, held: Sequence[Any]) -> None:
+        """Decide on the first requests that cannot load yet, and prefetch their hits, unless that is under way."""
+        is_busy = self._prefetching is not None and not self._prefetching.done()
+        if not self._decides or is_busy or not self._link.client.attached:
+            return
+
+        hits = [self._hits[request] for request in held[:_PREFETCH_WINDOW]]
+        due = [hit for hit in hits if hit.needs_prefetch and hit.prompt is not None]
+        if self._is_ram_full:
+            due = [hit for hit in due if not hit.needs_end]  # the others have their decision
+        for hit in due:
+            hit.needs_end = True
+        if due:
+            self._prefetching = self._submit(self._prefetch_in_order, due)
+
+    # On the decision thread. It reads counters that the scheduler changes, which an estimate can tolerate.
+
+    def _prefetch_in_order(self, hits: Iterable[_Hit]) -> None:
+        for hit in hits:
+            try:
+                if hit.needs_prefetch and hit.prompt is not None:
+                    self._prefetch(hit, hit.prompt)
+            except Exception as e:
+                hit.needs_prefetch = False
+                log_failure("prefetch", e)
+
+    def _prefetch(self, hit: _Hit, prompt: Prompt) -> None:
+        """Bring the admitted part of a hit into RAM, and keep it there until it is loaded."""
+        found, key = self._transfers.find(prompt.hashes, prompt.first), None
+        if found.source is not Tier.RAM:
+            found, key = self._admit(hit, prompt, found)
+        hit.end = prompt.first + found.longest
+
+        if not found.longest:
+            hit.needs_prefetch = False
+        elif not self._is_ram_full:  # a later hit must not take the space that an earlier one waits for
+            hit.ticket = self._link.client.prefetch(
+                self._link.namespace(),
+                prompt.until(hit.end),
+                first_block=prompt.first,
+                parts=self._local_parts,
+                load=key,
+            )
+            self._is_ram_full = hit.needs_prefetch = hit.ticket.refused > 0
+
+    def _admit(self, hit: _Hit, prompt: Prompt, found: Found) -> tuple[Found, LoadKey]:
+        """Return what to load of a hit that is not in memory, and the key of its reads. Never raises."""
+        if hit.has_ended:  # nothing would end the load
+            return MISS, self._new_key(hit, 0)
+
+        # The node has not considered the blocks that SGLang has evicted since the decision.
+        if hit.decision is not None and prompt.first < hit.decision.first:
+            self._link.client.end_load(hit.decision.key)
+            hit.decision = None
+        if hit.decision is None:
+            hit.decision = self._decide(hit, prompt, prompt.first + found.longest)
+
+        limit = hit.decision.limit
+        if limit is not None:  # a shorter prefix needs another window or state
+            found = self._transfers.find(prompt.hashes[: limit * BLOCK_HASH_BYTES], prompt.first)
+        return found, hit.decision.key
+
+    def _decide(self, hit: _Hit, prompt: Prompt, end: int) -> _Decision:
+        blocks = end - prompt.first
+        key = self._new_key(hit, blocks)
+        try:
+            admission = self._link.client.admit_load(
+                self._link.namespace(),
+                prompt.until(end),
+                key,
+                first_block=prompt.first,
+                parts=self._local_parts,
+                max_wait=self._max_wait(hit, blocks),
+            )
+        except Exception as e:  # when in doubt, load
+            log_failure("admitting a load", e)
+            return _Decision(prompt.first, None, key)
+
+        if not admission.declined:
+            return _Decision(prompt.first, None, key)
+        metrics.count_declined_tokens((blocks - admission.admitted_blocks) * self._block_tokens)
+        return _Decision(prompt.first, prompt.first + admission.admitted_blocks, key)
+
+    def _max_wait(self, hit: _Hit, blocks: int) -> float:
+        """Return the argument of `Client.admit_load`."""
+        if not self._rate.is_known:
+            return 0
+
+        queued_tokens = self._running_prefill()
+        loads = 0
+        for other in list(self._hits.values()):
+            decision = other.decision
+            is_ahead = other.arrival < hit.arrival or decision is not None
+            if other is hit or other.prompt is None or not is_ahead:
+                continue
+            queued_tokens += max(other.tokens - other.end * self._block_tokens, 0)
+            loads += decision is not None and decision.limit is None
+
+        rate = self._rate.tokens_per_second
+        return max_wait(blocks * self._block_tokens / rate, queued_tokens / rate, loads)
+
+    def _release(self, hit: _Hit) -> None:
+        if hit.decision is not None:
+            self._link.client.end_load(hit.decision.key)
+        if hit.ticket is not None:
+            with contextlib.suppress(KvtierError):  # the node releases the pages when the prefetch expires
+                hit.ticket.cancel()
+        hit.decision = hit.ticket = None
+        self._is_ram_full = False

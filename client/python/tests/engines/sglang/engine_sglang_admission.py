@@ -1,0 +1,491 @@
+"""Tests when the linker loads the hits of queued requests, and whether, through SGLang's overlapped event loop."""
+
+from __future__ import annotations
+
+import sglang_engine  # isort: split
+
+import random
+import threading
+from collections.abc import Callable, Iterator
+from concurrent import futures
+from typing import Any
+
+import prometheus_client
+import pytest
+from conftest import eventually
+from launcher import BINARY, Node
+from sglang.srt.managers.io_struct import AbortReq
+from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
+from sglang_engine import PAGE_BYTES, PAGE_TOKENS, in_parent, metrics, on_ranks
+from sglang_stamps import StampingModel
+
+from kvtier._integration.admission import LOAD_TIMEOUT
+from kvtier.errors import NotFoundError
+from kvtier.sglang import admission, hits
+from kvtier.types import Admission, LoadKey
+
+DEVICE_PAGES = 128
+PRIORITIES = "--enable-priority-scheduling --max-running-requests 2"
+
+each_model = pytest.mark.parametrize("model", list(sglang_engine.MODELS))
+each_mode = pytest.mark.parametrize("exclusive", [False, True], ids=["inclusive", "exclusive"])
+
+
+def text(seed: object, pages: int) -> list[int]:
+    """Return a prompt of which so many pages can be reused."""
+    return random.Random(str(seed)).choices(range(10, 20_000), k=pages * PAGE_TOKENS + 2)
+
+
+class Server:
+    """One rank of an engine.
+
+    Attributes:
+        jobs: The loads that the linker has started.
+        started: The requests, in the order of their first passes.
+        calls: The client's calls that admit and prefetch, with their results, and those that end loads.
+    """
+
+    def __init__(self, node: Node, model: str = "dense", flags: str = "", **settings: Any) -> None:
+        flags = f"--chunked-prefill-size 512 --swa-full-tokens-ratio 0.3 {flags}"
+        self.engine = sglang_engine.start(BINARY, node, model, DEVICE_PAGES, more=flags, extra=settings)
+        self.linker = self.engine.cache.linker.cache_linker
+        self.jobs: list[Any] = []
+        self.started: dict[Any, None] = {}
+        self.calls: list[tuple[str, Any]] = []
+        self._may_load = threading.Event()
+        self._may_load.set()
+
+        StampingModel(self.engine)
+        forward = self.engine.forward
+        self.engine.forward = lambda batch: (self.started.update(dict.fromkeys(batch.reqs)), forward(batch))[1]
+
+        loader = self.linker._transfers._loader
+        self._copy_resident, loader._copy_resident = loader._copy_resident, self._begin_load
+        self._copy_rest, loader._copy_rest = loader._copy_rest, self._wait_for_disk
+        self._loader = loader
+        for name in ("admit_load", "prefetch", "end_load"):
+            self._record(name)
+
+    def _record(self, name: str) -> None:
+        client = self.linker._client
+        call = getattr(client, name)
+
+        def recorded(*args: Any, **options: Any) -> Any:
+            result = call(*args, **options)
+            self.calls.append((name, args[0] if name == "end_load" else result))
+            return result
+
+        setattr(client, name, recorded)
+
+    def results(self, name: str) -> list[Any]:
+        return [result for called, result in self.calls if called == name]
+
+    def _begin_load(self, load: Any) -> bool:
+        self.jobs.append(load.job)
+        if self._may_load.is_set():
+            return self._copy_resident(load)
+        self._loader._enqueue(load)
+        return False
+
+    def _wait_for_disk(self, load: Any) -> bool:
+        while not self._may_load.wait(0.005) and not load.is_cancelled:
+            pass
+        load.writable.synchronize()
+        return self._copy_rest(load)
+
+    def hold_loads(self) -> None:
+        """Make loads wait as in the queue of a busy disk, until `resume` or until they are cancelled."""
+        self._may_load.clear()
+
+    def steps(self, count: int) -> None:
+        """Step while loads are held. Everything else ends in each step."""
+        transfers = self.linker._transfers
+        for _ in range(count):
+            futures.wait([each for each in transfers._unfinished.copy() if not getattr(each, "_stop", None)])
+            self.engine.step(settle=False)
+
+    def resume(self, *requests: Any) -> list[int]:
+        """Let the loads go on, run the requests to their end, and return how many pages each has hit."""
+        self._may_load.set()
+        for _ in range(2000):
+            if all(request.finished() for request in requests):
+                break
+            self.engine.step()
+        self.engine.step()
+        self.engine.settle()
+        assert {request.finished_reason.to_json()["type"] for request in requests} == {"length"}
+        return [request.cached_tokens // PAGE_TOKENS for request in requests]
+
+    def store(self, *prompts: list[int]) -> None:
+        """Leave prompts on the node, and nowhere else."""
+        for prompt in prompts:
+            self.engine.prefill(prompt)
+        self.engine.flush()
+
+    def store_on_disk(self, *prompts: list[int]) -> None:
+        self.store(*prompts)
+        client = self.linker._client
+        attachment = client.attachment
+        in_parent("restart")
+        eventually("a new attachment", lambda: client.attached and client.attachment != attachment)
+
+
+Run = Callable[..., Any]
+
+
+@pytest.fixture
+def node(request: Any) -> Iterator[Node]:
+    with sglang_engine.node(BINARY, **{"ram": "256MiB"} | getattr(request, "param", {})) as started:
+        yield started
+
+
+with_disk = pytest.mark.parametrize("node", [{"nvme": "256MiB"}], indirect=True, ids=["disk"])
+
+
+@pytest.fixture
+def run(node: Node) -> Run:
+    """Run a function of a Server on each rank of a new engine. Returns the result, on which the ranks must agree."""
+
+    def restart() -> None:
+        node.stop()
+        node.start()
+
+    def run(scenario: Callable[[Server], Any], *args: Any, ranks: int = 1, **settings: Any) -> Any:
+        first, *others = on_ranks(
+            ranks, lambda: scenario(Server(node, *args, **settings)), actions={"restart": restart}
+        )
+        assert all(other == first for other in others)
+        return first
+
+    return run
+
+
+def counter(name: str) -> float:
+    return prometheus_client.REGISTRY.get_sample_value(f"sglang:kvtier_{name}_total") or 0
+
+
+# Room.
+
+
+@each_mode
+@each_model
+def test_burst_that_exceeds_the_engines_cache_hits(run: Run, model: str, exclusive: bool) -> None:
+    def scenario(server: Server) -> tuple[list[int], int]:
+        prompts = [text(seed, 24) for seed in range(12)]
+        server.store(*prompts)
+        return server.resume(*(server.engine.submit(prompt, reply=5) for prompt in prompts)), len(server.jobs)
+
+    assert run(scenario, model, ranks=2, exclusive=exclusive) == ([24] * 12, 12)
+
+
+def test_prefix_that_is_evicted_while_its_request_waits_is_loaded(run: Run) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.engine.prefill(text("mine", 30))
+        ahead = [server.engine.submit(text(seed, 110)) for seed in range(2)]
+        return server.resume(*ahead, server.engine.submit(text("mine", 30)))
+
+    assert run(scenario) == [0, 0, 30]
+
+
+@each_model
+@pytest.mark.parametrize("phase", ["prefill", "decode"])
+def test_slow_loads_leave_room_for_a_running_request(run: Run, model: str, phase: str) -> None:
+    """The hits would fill one of the pools exactly."""
+    sizes = [20] * 6 + [8, 4, 2, 1, 1] if model == "dense" else [2] * 40
+
+    def scenario(server: Server) -> list[int]:
+        prompts = [text(seed, pages) for seed, pages in enumerate(sizes)]
+        server.store(*prompts)
+        running = server.engine.submit(text("running", 40 if phase == "prefill" else 5) + [9] * 54, reply=80)
+        server.steps(3)
+
+        server.hold_loads()
+        waiting = [server.engine.submit(prompt) for prompt in prompts]
+        server.steps(100)
+        assert running.finished()
+        assert not server.results("end_load"), "no load was cancelled"
+        return server.resume(running, *waiting)[1:]
+
+    assert run(scenario, model) == sizes
+
+
+def test_request_that_outgrows_its_reserve_gets_the_slots_of_loads(run: Run, monkeypatch: Any) -> None:
+    monkeypatch.setattr(admission, "_MAX_REPLY_TOKENS", 0)
+
+    def scenario(server: Server) -> list[int]:
+        prompts = [text(seed, 60) for seed in range(2)]
+        server.store(*prompts)
+        running = server.engine.submit(text("running", 4), reply=4 * PAGE_TOKENS + 10)
+        server.steps(3)
+
+        server.hold_loads()
+        waiting = [server.engine.submit(prompt) for prompt in prompts]
+        server.steps(4 * PAGE_TOKENS + 20)
+        assert running.finished()
+        assert len(server.results("end_load")) == 2
+        return server.resume(running, *waiting)
+
+    assert run(scenario, ranks=2) == [0, 60, 60]
+
+
+@each_model
+def test_misses_start_as_early_as_without_a_cache(node: Node, model: str) -> None:
+    def first_steps(cache: str) -> list[int]:
+        flags = "--max-running-requests 16 --swa-full-tokens-ratio 0.3 --chunked-prefill-size 512"
+        engine = sglang_engine.start(BINARY, node, model, DEVICE_PAGES, cache, more=flags)
+        engine.prefill(text("first", 1))
+        requests = [engine.submit(text(seed, 2), reply=100) for seed in range(24)]
+        counts = []
+        for _ in range(60):
+            engine.step()
+            counts.append(sum(bool(request.output_ids) for request in requests))
+        return counts
+
+    assert sglang_engine.forked(first_steps, "kvtier")[-1] == sglang_engine.forked(first_steps, "none")[-1]
+
+
+def test_step_matches_only_the_head_of_a_long_queue(run: Run) -> None:
+    def scenario(server: Server) -> int:
+        for seed in range(200):
+            server.engine.submit(text(seed, 1), reply=100)
+        server.steps(10)
+
+        matches = []
+        match = server.engine.cache.match_prefix
+        server.engine.cache.match_prefix = lambda params: (matches.append(None), match(params))[1]
+        server.steps(1)
+        return len(matches)
+
+    assert run(scenario) <= admission._LOOKAHEAD
+
+
+def test_miss_starts_in_the_step_of_its_arrival(run: Run) -> None:
+    def scenario(server: Server) -> bool:
+        server.engine.prefill(text("first", 2))
+        request = server.engine.submit(text("second", 2))
+        server.engine.step()
+        return request in server.started
+
+    assert run(scenario)
+
+
+# Priorities.
+
+
+@pytest.mark.parametrize("preempts", [True, False], ids=["preemption", "no preemption"])
+def test_urgent_request_keeps_its_place_while_it_loads(run: Run, preempts: bool) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.store(text("urgent", 20))
+        running = [server.engine.submit(text(seed, 2), priority=0, reply=20 + 200 * seed) for seed in range(2)]
+        server.steps(3)
+        earlier = [server.engine.submit(text(seed, 2), priority=0, reply=50) for seed in range(2, 12)]
+        server.steps(3)
+
+        server.hold_loads()
+        urgent = server.engine.submit(text("urgent", 20), priority=100)
+        server.steps(40)
+        assert not any(request in server.started for request in earlier)
+        assert sum(request.retraction_count for request in running) == preempts
+        return server.resume(urgent, *running, *earlier)[:1]
+
+    flags = PRIORITIES if preempts else f"{PRIORITIES} --disable-priority-preemption"
+    assert run(scenario, "dense", flags, ranks=2) == [20]
+
+
+def test_urgent_request_overtakes_a_hit_that_waits_for_room(run: Run) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.store(text("long", 100), text("urgent", 10))
+        running = server.engine.submit(text("running", 60), priority=0, reply=100)
+        server.steps(10)
+        long = server.engine.submit(text("long", 100), priority=0)
+        server.steps(3)
+
+        urgent = server.engine.submit(text("urgent", 10), priority=100)
+        assert server.resume(urgent) == [10]
+        assert not running.finished()
+        return server.resume(long, running)
+
+    assert run(scenario, "dense", PRIORITIES) == [100, 0]
+
+
+# Waits.
+
+
+@pytest.mark.parametrize(("policy", "pages"), [(None, 20), ("wait_complete", 20), ("timeout", 0), ("best_effort", 0)])
+def test_only_the_users_policy_expires_a_load(run: Run, policy: str | None, pages: int) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.store(text(1, 20))
+        server.engine.cache.prefetch_timeout_base = server.engine.cache.prefetch_timeout_per_page = 0
+        server.hold_loads()
+        request = server.engine.submit(text(1, 20))
+        server.steps(10)
+        return server.resume(request)
+
+    assert run(scenario, prefetch_policy=policy) == [pages]
+
+
+@pytest.mark.parametrize(("fetch_timeout", "timeout"), [(None, LOAD_TIMEOUT), (45, 45)])
+def test_ranks_load_with_one_key_and_a_distant_timeout(run: Run, fetch_timeout: float | None, timeout: float) -> None:
+    def scenario(server: Server) -> tuple[LoadKey, float]:
+        server.store(text(1, 20))
+        server.resume(server.engine.submit(text(1, 20)))
+        (job,) = server.jobs
+        return job.turn.key, job.turn.timeout
+
+    assert run(scenario, ranks=2, fetch_timeout=fetch_timeout)[1] == timeout
+
+
+def test_abort_ends_a_queued_load(run: Run) -> None:
+    def scenario(server: Server) -> bool:
+        server.store(text(1, 20))
+        server.hold_loads()
+        request = server.engine.submit(text(1, 20))
+        server.steps(3)
+        eventually("the load", lambda: server.jobs)
+        server.engine.inputs.append(AbortReq(rid=request.rid))
+        server.steps(1)
+        server.engine.step()
+        return bool(server.engine.scheduler.is_fully_idle())
+
+    assert run(scenario, ranks=2)
+
+
+@pytest.mark.parametrize(("cause", "pages", "loads"), [("eviction", 10, 2), ("broken disk", 0, 1)])
+def test_failed_load_is_repeated_only_for_a_shorter_hit(run: Run, cause: str, pages: int, loads: int) -> None:
+    def fail(_: Any) -> bool:
+        raise NotFoundError("injected")
+
+    def scenario(server: Server) -> tuple[list[int], int]:
+        server.store(text(1, 20))
+        server.hold_loads()
+        request = server.engine.submit(text(1, 20))
+        server.steps(3)
+        eventually("the load", lambda: server.jobs)
+        if cause == "eviction":
+            server.linker._client.drop(server.linker._transfers._link.namespace(), server.jobs[0].hashes[10:])
+        else:
+            server._copy_rest = fail
+        return server.resume(request), len(server.jobs)
+
+    assert run(scenario) == ([pages], loads)
+
+
+# Decisions and prefetches.
+
+
+def test_hit_in_ram_needs_no_decision(run: Run) -> None:
+    def scenario(server: Server) -> list[Any]:
+        server.store(text(1, 20))
+        assert server.resume(server.engine.submit(text(1, 20))) == [20]
+        return server.calls
+
+    assert run(scenario, prefill_rate=1e9) == []
+
+
+@with_disk
+@each_model
+def test_waiting_hits_are_decided_once_and_prefetched(run: Run, node: Node, model: str) -> None:
+    def scenario(server: Server) -> list[int]:
+        prompts = [text(seed, 60) for seed in range(3)]
+        server.store_on_disk(*prompts)
+        running = server.engine.submit(text("running", 80), reply=50)
+        server.steps(12)
+        waiting = [server.engine.submit(prompt, session_id="talk") for prompt in prompts]
+        server.steps(5)
+
+        decides = server.engine.rank == 0
+        assert not server.jobs
+        assert [name for name, _ in server.calls].count("prefetch") == 3 * decides
+        assert not decides or server.calls[0][0] == "admit_load"
+        for ticket in server.results("prefetch"):
+            ticket.wait(60)
+            assert len(ticket.ready) == 60
+
+        hit = server.resume(*waiting, running)
+        assert len(server.results("admit_load")) == len(server.results("end_load")) == 3 * decides
+        return hit
+
+    assert run(scenario, model, ranks=2) == [60, 60, 60, 0]
+
+
+@with_disk
+@pytest.mark.parametrize("is_queued", [False, True], ids=["at once", "queued"])
+def test_declined_hit_is_computed_on_all_ranks_without_a_read(run: Run, node: Node, is_queued: bool) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.store_on_disk(text(1, 60))
+        limits = []
+        server.linker._client.admit_load = lambda *_, max_wait, **__: (limits.append(max_wait), Admission(True, 0, 99))[
+            1
+        ]
+
+        ahead = [server.engine.submit(text(seed, 100)) for seed in range(2, 2 + 2 * is_queued)]
+        hit = server.resume(server.engine.submit(text(1, 60)), *ahead)[:1]
+        if server.engine.rank == 0:
+            own, queued = 60 * PAGE_TOKENS / 100, len(ahead) * 100 * PAGE_TOKENS / 100
+            assert limits == [pytest.approx(own + queued, rel=0.05)]
+            assert counter("declined_tokens") == 60 * PAGE_TOKENS
+        return hit
+
+    assert run(scenario, ranks=2, prefill_rate=100) == [0]
+    assert sum(metrics(node, "kvtier_disk_read_bytes_total").values()) < PAGE_BYTES
+
+
+@pytest.mark.parametrize("node", [{"ram": "16MiB", "nvme": "256MiB"}], indirect=True, ids=["small RAM"])
+def test_refused_prefetch_resumes_when_a_load_ends(run: Run) -> None:
+    def scenario(server: Server) -> None:
+        prompts = [text(seed, 70) for seed in range(6)]
+        server.store_on_disk(*prompts)
+        running = server.engine.submit(text("running", 80), reply=30, custom_params={"kvtier": {"store": False}})
+        server.steps(12)
+        waiting = [server.engine.submit(prompt, reply=10) for prompt in prompts]
+        server.steps(10)
+
+        *admitted, refused = server.results("prefetch")
+        assert refused.refused
+        assert not any(ticket.refused for ticket in admitted)
+        assert len(server.results("admit_load")) == len(prompts)
+
+        assert server.resume(*waiting, running)[:-1] == [70] * len(prompts)
+        assert sum(not ticket.refused for ticket in server.results("prefetch")) > len(admitted)
+
+    run(scenario, staging_bytes=1 << 20, prefill_rate=20)
+
+
+@pytest.mark.parametrize("overlaps", [True, False], ids=["overlapped", "serial"])
+def test_prefill_rate_is_the_engines_total(run: Run, monkeypatch: Any, overlaps: bool) -> None:
+    """On a fake clock, a prefill takes a millisecond per token, a decode step 20 ms, and an idle step a minute."""
+    clock = [0.0]
+    on_step = hits.PrefillTimer.on_step
+    monkeypatch.setattr(hits.PrefillTimer, "on_step", lambda timer, batch, _: on_step(timer, batch, clock[0]))
+
+    def scenario(server: Server) -> float:
+        scheduler = server.engine.scheduler
+        process = scheduler.process_batch_result
+
+        def wait_and_process(batch: Any, result: Any) -> None:
+            clock[0] += batch.extend_num_tokens / 1000 if batch.forward_mode.is_extend() else 0.02
+            process(batch, result)
+
+        scheduler.process_batch_result = wait_and_process
+        scheduler.maybe_sleep_on_idle = lambda: clock.__setitem__(0, clock[0] + 60)
+        for round_ in range(3):
+            server.resume(*(server.engine.submit(text((round_, seed), 4)[:-2], reply=5) for seed in range(4)))
+            server.steps(3)
+        return float(server.linker._hits._rate.tokens_per_second)
+
+    assert run(scenario, "dense", "" if overlaps else "--disable-overlap-schedule") == pytest.approx(1000, rel=0.01)
+
+
+def test_changed_hook_target_disables_the_cache(node: Node, monkeypatch: Any) -> None:
+    leaf = UnifiedRadixCache._evict_device_leaf
+    monkeypatch.setattr(
+        UnifiedRadixCache, "_evict_device_leaf", lambda self, tracker, node_id: leaf(self, node_id, tracker)
+    )
+
+    def scenario() -> float | None:
+        engine = sglang_engine.start(BINARY, node, "dense", DEVICE_PAGES)
+        engine.prefill(text(1, 4))
+        return prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_disabled")
+
+    assert sglang_engine.forked(scenario) == 1
+    assert not metrics(node, "kvtier_cache_written_bytes_total")
