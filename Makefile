@@ -44,7 +44,8 @@ test-race: $(STUB_IF_AMD64) ## Run the Go unit tests with the race detector and 
 	grep -Ev '$(FAKE_TIME_PKGS)' bin/race-packages | xargs -r env $(RACE_TEST) $(RACE_FLAGS) $(TESTFLAGS)
 	grep -E '$(FAKE_TIME_PKGS)' bin/race-packages | xargs -r env $(RACE_TEST) $(RACE_FLAGS) $(TESTFLAGS) -cpu 1
 
-test-e2e: test-e2e-go test-failpoints test-e2e-python test-wheel ## Run multi-process and full-length tests
+# test-e2e-go comes last, because it fails on a machine that cannot run all its tests.
+test-e2e: test-failpoints test-e2e-python test-wheel test-e2e-go ## Run multi-process and full-length tests
 
 test-engines: $(shell .ci/list-suites engines) ## Test the adapters with real engines (installs two environments, 15 GB in total)
 

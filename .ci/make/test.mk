@@ -59,9 +59,13 @@ build-invariants:
 	$(GO) build -tags invariants -ldflags '$(LDFLAGS)' -o bin/invariants/ ./cmd/kvtier ./cmd/kvtier-bench
 
 # -count=1 is needed because the test cache does not notice a rebuilt daemon. The GPU check's test uses Python.
-test-e2e-go: build-invariants $(STUB_IF_AMD64) $(PYENV)/ready
+.PHONY: test-e2e-go-partial
+test-e2e-go-partial: build-invariants $(STUB_IF_AMD64) $(PYENV)/ready
 	$(WITH_STUB) $(WITH_CHECKED_DAEMON) $(GO_TEST) -tags e2e,invariants -count=1 -timeout 30m $(TESTFLAGS) $(PKGS)
-	@.ci/lacking $@ | sed 's/^/INCOMPLETE: skipped the tests that need /'
+
+# Tests that lack root, a tool or a trace skip themselves, which only test-e2e-go-partial accepts.
+test-e2e-go: test-e2e-go-partial
+	@! .ci/lacking $@ | sed 's/^/INCOMPLETE: skipped the tests that need /' | grep .
 
 test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(NGINX)
 	$(PYTEST) -m e2e

@@ -147,6 +147,11 @@ endef
 # The newest supported vLLM release. The budgets depend on it.
 PINNED_VLLM := 0.36.0
 
+# A new pin changes no prerequisite, and the suites would pass on the previous release.
+ifeq ($(wildcard $(PINNED)/lib/*/site-packages/vllm-$(PINNED_VLLM)*.dist-info),)
+.PHONY: $(PINNED)/ready
+endif
+
 $(PINNED)/ready: client/python/pyproject.toml
 	$(call install-vllm,$(PINNED),vllm==$(PINNED_VLLM))
 	touch $@

@@ -37,7 +37,7 @@ jobs:
         with: {go-version: "1.26", check-latest: true}
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
       - name: Allow user namespaces, in which tests imitate containers
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       # Some suites install system packages.

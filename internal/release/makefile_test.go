@@ -46,6 +46,33 @@ func TestMakeAdaptsToThePlatform(t *testing.T) {
 	}
 }
 
+func TestLongTestsFailWithoutTheirTraces(t *testing.T) {
+	out, err := runMake(t, map[string]string{"go": "true"},
+		"--assume-old=test-e2e-go-partial", "--assume-old=bin/python/ready", "test-e2e-go", "KVTIER_TRACES=")
+	if err == nil || !strings.Contains(out, "INCOMPLETE: skipped the tests that need agent_trace") {
+		t.Errorf("got %v, want a failure that names the traces:\n%s", err, out)
+	}
+}
+
+func TestMakeInstallsANewlyPinnedVLLM(t *testing.T) {
+	dir := t.TempDir()
+	if err := os.MkdirAll(filepath.Join(dir, "lib/python3.11/site-packages/vllm-0.1.0.dist-info"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	ready := filepath.Join(dir, "ready")
+	if err := os.WriteFile(ready, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	for pinned, installs := range map[string]bool{"0.1.0": false, "0.2.0": true} {
+		out, err := runMake(t, nil,
+			"--dry-run", "--assume-old=client/python/pyproject.toml", ready, "PINNED="+dir, "PINNED_VLLM="+pinned)
+		if err != nil || strings.Contains(out, "vllm=="+pinned) != installs {
+			t.Errorf("vLLM %s is pinned: %v\n%s", pinned, err, out)
+		}
+	}
+}
+
 func TestMakeInstallsSystemPackagesOnlyInCI(t *testing.T) {
 	for ci, installs := range map[string]bool{"": false, "false": false, "true": true} {
 		scripts := map[string]string{"dpkg": "exit 1", "apt-get": "echo ran $1"}

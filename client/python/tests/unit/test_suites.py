@@ -132,6 +132,13 @@ def test_result_is_not_kept_if_files_change_after_the_shared_build(repository: N
     assert "second" in run("locked")
 
 
+def test_report_names_the_commit_that_was_tested(repository: None, capfd: pytest.CaptureFixture[str]) -> None:
+    tested = shell("git describe --always --dirty").strip()
+    Path("bin/unit").write_text(COMMIT)
+    run("unit")
+    assert f"Commit {tested}." in capfd.readouterr().out
+
+
 def test_refuses_to_run_if_make_ignores_errors(repository: None) -> None:
     assert run("unit", status=1, MAKEFLAGS="ik") == ""
     assert run("unit", MAKEFLAGS="k -- SUITES=ci") == "unit"
