@@ -74,6 +74,8 @@ def find_mismatches(manager_class: type, scheduler_class: type) -> list[str]:
         for method, wanted in methods.items():
             if not hasattr(owner, method):  # find_missing has shown that this release does without it
                 continue
+            if not callable(getattr(owner, method)):
+                return [f"{owner.__name__}.{method} is not a method"]
             signature = _signature(owner, method)
             if not _takes(signature, wanted):
                 found = ", ".join(signature.parameters)

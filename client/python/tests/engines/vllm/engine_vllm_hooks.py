@@ -67,6 +67,8 @@ def test_classes_of_plugins_are_checked() -> None:
     assert engine_hooks.find_mismatches(KVCacheManager, stricter) == [
         "Stricter.has_finished_requests takes (client), want ()"
     ]
+    computed = type("Computed", (Scheduler,), {"has_finished_requests": property(lambda self: False)})
+    assert engine_hooks.find_mismatches(KVCacheManager, computed) == ["Computed.has_finished_requests is not a method"]
     assert engine_hooks.find_mismatches(KVCacheManager, object) == ["object is not derived from vLLM's Scheduler"]
 
 
