@@ -285,10 +285,25 @@ def hook_targets(node: ast.AST) -> list[str]:
     match node:
         case ast.Call(ast.Name(function), arguments) if function in HOOKING_CALLS:
             target = arguments[HOOKING_CALLS[function]]
-            return [] if isinstance(target, ast.Name) else re.findall(r"\w+", ast.unparse(target))[-1:]
-        case ast.For(iter=ast.Tuple(items)) if re.search(r"(observe|setattr)\(", ast.unparse(node)):
+            is_variable = isinstance(target, ast.Name) and not target.id.isupper()
+            return [] if is_variable else re.findall(r"\w+", ast.unparse(target))[-1:]
+        case ast.For(iter=ast.Tuple(items) | ast.List(items)) if re.search(r"(observe|setattr)\(", ast.unparse(node)):
             return [item.value for item in items if isinstance(item, ast.Constant)]
+        case ast.For(iter=ast.Name(table)) if table.isupper() and re.search(r"(observe|setattr)\(", ast.unparse(node)):
+            return [table]
     return []
+
+
+def private_modules(node: ast.AST) -> list[str]:
+    """Return the private parts of the path of an engine's module that a statement imports."""
+    match node:
+        case ast.alias(path) | ast.ImportFrom(str(path)) if path.partition(".")[0] in (*ENGINES, "transformers"):
+            return list(filter(is_private, path.split(".")))
+    return []
+
+
+def is_write(use: ast.expr_context) -> bool:
+    return isinstance(use, ast.Store | ast.Del)
 
 
 @functools.cache
@@ -296,10 +311,12 @@ def intrusions(result: Any, module: str) -> set[str]:
     """Return the private names of other packages that a module uses, and the engine's names that it hooks or writes."""
     names, written = set(), set()
     for node in syntax_of(MODULES[module]):
-        names.update(hook_targets(node))
+        names.update(hook_targets(node), private_modules(node))
         match node:
-            case ast.Attribute(_, name, ast.Store()) | ast.Subscript(ast.Attribute(_, name), _, ast.Store()):
+            case ast.Attribute(_, name, use) | ast.Subscript(ast.Attribute(_, name), _, use) if is_write(use):
                 written.add((name, node.lineno, node.col_offset))
+            case ast.Attribute(_, "f_locals") if module != "kvtier.sglang.callers":  # whose rows name the frames
+                names.add("f_locals")
             case ast.Attribute(_, name) | ast.alias(name) | ast.Call(ast.Name("getattr"), [_, ast.Constant(name), *_]):
                 if is_private(name) and name not in own_names():
                     names.add(name)
@@ -351,6 +368,24 @@ def test_page_lists_every_intrusion(result: Any) -> None:
 )
 def test_omission_from_the_page_is_found(result: Any, module: str, name: str) -> None:
     assert f"kvtier.{module}: {name}" in missing_entries(result, PAGE.replace(name, "other"))
+
+
+@pytest.mark.parametrize(
+    ("code", "name"),
+    [
+        ("from vllm._custom_ops import swap_blocks", "_custom_ops"),
+        ("import vllm._C", "_C"),
+        ("for name in ['step']: setattr(core, name, None)", "step"),
+        ("for name in METHODS: setattr(core, name, None)", "METHODS"),
+        ("setattr(core, METHOD, None)", "METHOD"),
+        ("inspect.currentframe().f_back.f_locals", "f_locals"),
+    ],
+)
+def test_new_intrusion_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, name: str) -> None:
+    own_names()  # before the module is added
+    (tmp_path / "planted.py").write_text(code)
+    monkeypatch.setitem(MODULES, "kvtier.planted", tmp_path / "planted.py")
+    assert intrusions.__wrapped__(None, "kvtier.planted") == {name}
 
 
 class Example:
