@@ -47,7 +47,7 @@ def main() -> None:
         {
             "module_path": "kvtier.lmcache",
             "class_name": "KvtierL2",
-            "adapter_params": {"endpoint": f"unix://{args.socket}"},
+            "adapter_params": {"endpoint": f"unix://{args.socket}", "stall_timeout": 30},
         }
     )
     memory = L1ManagerConfig(L1MemoryManagerConfig(64 << 20, use_lazy=False, shm_name=""))

@@ -22,7 +22,7 @@ func TestDirectoryOnlyNodeTakesNoEngineOrSession(t *testing.T) {
 	operator := voter.adminClient(t)
 	awaitHealthy(t, operator, 2)
 
-	engineConfig := client.Config{Socket: voter.Socket()}
+	engineConfig := withLongTimeouts(client.Config{Socket: voter.Socket()})
 	if _, err := client.Open(t.Context(), engineConfig); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("an engine on the voter gets %v, want ErrIncompatible", err)
 	}
