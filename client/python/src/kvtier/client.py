@@ -682,8 +682,9 @@ class Client:
     def admit_load(
         self, ns: Namespace, hashes: Hashes, load: LoadKey, *, first_block: int = 0, parts: int = 0, max_wait: float = 0
     ) -> Admission:
-        """Ask whether a hit on disks, peers or the object store is worth waiting for. It reads nothing.
+        """Ask whether a hit on disks, peers or the object store is worth waiting for.
 
+        The node reads at most a short sample of it, to measure the source.
         Later forecasts count the admitted blocks, so the caller must call `end_load` whatever the result.
         Unless `orders_loads` is true, every hit is admitted.
 

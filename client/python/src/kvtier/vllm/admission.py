@@ -16,7 +16,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvtier._integration.admission import max_wait, new_load_key
+from kvtier._integration.admission import MIN_WAIT, max_wait, new_load_key
 from kvtier._integration.logs import log_failure
 from kvtier._integration.prefill import PrefillRate
 from kvtier.client import Client
@@ -38,6 +38,7 @@ class SlowHit:
     hashes: list[bytes]  # from the request's first block
     first: int
     end: int
+    first_slow: int  # the first block that must be read from there
     admit: Callable[[LoadKey, float], int]  # asks the node with a max_wait, and returns the end of the blocks to load
 
     @property
@@ -101,8 +102,16 @@ class Admitter:
     """One engine's decisions. The scheduler thread calls it, except for `decide_early`."""
 
     def __init__(
-        self, client: Client, thread: Executor, prefill: PrefillRate, block_tokens: int, metrics: Metrics
+        self,
+        client: Client,
+        thread: Executor,
+        prefill: PrefillRate,
+        block_tokens: int,
+        metrics: Metrics,
+        discard_after: float,
     ) -> None:
+        """discard_after is the seconds after which an incomplete load is discarded as a whole, or infinity."""
+        self._discard_after = discard_after
         self._client = client
         self._thread = thread
         self._prefill = prefill
@@ -248,7 +257,13 @@ class Admitter:
         queued_tokens = sum(map(self._tokens_to_compute, ahead))
         loads = sum(other.decision is not None and other.limit is None and not other.has_ended for other in ahead)
         rate = self._prefill.tokens_per_second
-        return max_wait(hit.blocks * self._block_tokens / rate, queued_tokens / rate, loads)
+        worthwhile_wait = max_wait(hit.blocks * self._block_tokens / rate, queued_tokens / rate, loads)
+
+        # A load that runs into its timeout only wastes reads. A prefetch has a head start while the request is queued.
+        head_start = queued_tokens / rate if attempt.asked_at is None else 0
+        slow_share = (hit.end - hit.first_slow) / hit.blocks  # the node allows only this share of the wait
+        possible_wait = (head_start + self._discard_after) / slow_share
+        return min(worthwhile_wait, max(possible_wait, MIN_WAIT))
 
     def _ahead_of(self, attempt: Attempt) -> list[Attempt]:
         """Return the attempts of the other requests that vLLM may serve first, or that have their decision."""

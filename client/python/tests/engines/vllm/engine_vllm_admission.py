@@ -130,6 +130,27 @@ def test_declined_hit_keeps_its_prefix_in_ram(rig: Rig, node: Node, model: str, 
     assert (engine.metric("declined_tokens"), engine.metric("failed_loads")) == (HIT - hit, 0)
 
 
+@pytest.mark.parametrize(
+    ("model", "blocks_in_ram", "is_queued", "max_wait"),
+    [
+        ("window", 0, False, 3),
+        ("qwen", 0, False, 3),
+        ("window", 5, False, 6),  # the node deducts the half that is in RAM
+        ("window", 0, True, 13),  # the prefetch reads while a miss is computed
+        ("dense", 0, False, 10),  # it keeps what has arrived
+    ],
+)
+def test_load_that_would_exceed_fetch_timeout_is_declined(
+    rig: Rig, node: Node, model: str, blocks_in_ram: int, is_queued: bool, max_wait: float
+) -> None:
+    engine = rig.start(node, model, settings=SETTINGS | {"fetch_timeout": 3}, max_num_batched_tokens=HIT // 2)
+    engine.store(PROMPTS[0])
+    engine.move_to_disk(first=blocks_in_ram)
+    prompts = [PROMPTS[1], PROMPTS[0]] if is_queued else [PROMPTS[0]]
+    engine.hits(*map(engine.send, prompts))
+    assert rig.max_waits == pytest.approx([max_wait], abs=0.2)
+
+
 @pytest.mark.parametrize(("forecast", "hit"), [(5, HIT), (15, 0)])
 def test_hit_of_another_size_is_decided(rig: Rig, node: Node, forecast: float, hit: int) -> None:
     options = {"hf_overrides": {"num_key_value_heads": 4}, "worker": SimulatedWorker}  # its bytes can be resharded
