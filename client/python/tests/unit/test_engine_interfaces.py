@@ -81,7 +81,7 @@ NOT_CHECKED = {
     # PyTorch's tensors, devices, process groups and stores.
     *("as_strided", "clone", "contiguous", "copy_", "data_ptr", "device", "element_size", "index_copy_", "int"),
     *("is_contiguous", "new_zeros", "numel", "numpy", "pin_memory", "stride", "to", "type", "unflatten", "zero_"),
-    "allgather",
+    *("allgather", "Event", "record"),
     *("synchronize", "rank", "compare_set", "multi_get", "wait", "dim", "named_modules", "named_parameters", "weight"),
     *("cpu", "double", "modules", "is_floating_point"),
     *("digest", "hexdigest", "labels", "inc", "set"),  # blake3 and Prometheus
@@ -145,7 +145,7 @@ def named_in_other_ways(source: str) -> Iterator[str]:
             ):
                 if ast.unparse(owner).partition(".")[0] not in OTHER_LIBRARIES:
                     yield name
-            case ast.Call(ast.Name("observe" | "_wrapper_locals"), [target, *_]):  # SGLang's functions
+            case ast.Call(ast.Name("observe" | "wrap" | "_wrapper_locals"), [target, *_]):  # SGLang's functions
                 yield re.findall(r"\w+", ast.unparse(target))[-1]
             case ast.For(iter=ast.Tuple(items)) if re.search(r"(attr|_observe)\(", ast.unparse(node)):
                 yield from (item.value for item in items if isinstance(item, ast.Constant))
@@ -218,7 +218,14 @@ def test_tables_are_complete(result: Any, adapter: str) -> None:
 # The page on private interfaces.
 
 PAGE = (ROOT / "docs/design/engine-interfaces.md").read_text()
-HOOKING_CALLS = {"observe": 0, "_wrapper_locals": 0, "_observe": 1, "_locals": 1, "setattr": 1}  # the target's position
+HOOKING_CALLS = {
+    "observe": 0,
+    "wrap": 0,
+    "_wrapper_locals": 0,
+    "_observe": 1,
+    "_locals": 1,
+    "setattr": 1,
+}  # the target's position
 
 
 class Row(NamedTuple):

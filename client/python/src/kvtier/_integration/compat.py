@@ -63,7 +63,7 @@ SGLANG: Requirements = {
     "sglang.srt.lora.lora_registry:LoRARef": ("deterministic_id", "lora_name", "lora_path"),
     "sglang.srt.model_loader.loader:loaded_checkpoint_files": (),
     "sglang.srt.plugins.hook_registry:HookRegistry": ("register", "apply_hooks"),
-    "sglang.srt.plugins.hook_registry:HookType": ("BEFORE", "AFTER"),
+    "sglang.srt.plugins.hook_registry:HookType": ("BEFORE", "AFTER", "AROUND"),
     "sglang.srt.managers.scheduler:Scheduler": (
         *("tp_worker", "draft_worker", "weight_updater", "attach_hicache_storage_wrapped", "forward_ct", "tree_cache"),
     ),
@@ -121,8 +121,9 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.swa_memory_pool:SWAKVPool": ("full_kv_pool", "swa_kv_pool"),
     "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:DevicePoolGroup": ("entries", "rank_replicated"),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:TransferReady": ("synchronize_indices",),
+    "sglang.srt.mem_cache.unified_cache.unified_cache_linker": ("device_module",),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:_ExternalCachePrefetch": (
-        *("anchor_node_id", "req", "key", "hashes", "device_hit_len", "lookup_future"),
+        *("anchor_node_id", "req", "key", "hashes", "device_hit_len", "lookup_future", "discard"),
     ),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:_PendingOffload": (
         *("lock_node_id", "lock_params", "publish_node_ids", "queued_at"),
@@ -130,7 +131,7 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.cache_init_params:CacheInitParams": (
         *("token_to_kv_pool_allocator", "page_size", "is_eagle", "tree_slots"),
         *("tp_cache_group", "attn_tp_cache_group", "attn_cp_size"),
-        *("chunked_prefill_size", "eviction_policy", "enable_session_radix_cache"),
+        *("chunked_prefill_size",),
         *("mtp_draft_device_pools", "sidecar_draft_device_pools", "mtp_draft_mamba_pools"),
     ),
     "sglang.srt.mem_cache.hicache_storage:PoolTransfer": ("name", "keys", "device_indices"),
@@ -143,6 +144,7 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:resolve_hybrid_device_pool_group": (),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinker": (
         *("load_mode", "prefetch_async_lookup", "record_transfer_ready", "publishes_inserted_kv"),
+        "prefetch_policy",
         *("submit_lookup", "select_prefetch_path", "prefetch", "lookup", "load", "offload", "reset", "close"),
         *("start_layer_wise_loading", "finish_layer_wise_loading", "cancel_queued_load"),
         *("num_completed_offloads", "pop_completed_offload"),
@@ -150,18 +152,16 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper": (
         *("cache", "prefetch", "_start_prefetch_load", "_offload_node", "cache_linker", "commit_completed_offloads"),
         *("_finish_prefetch", "check_prefetch_events", "prefetches", "pending_offloads", "next_offload_seq"),
-        *("pending_publications", "_finish_publications"),
+        *("pending_publications", "_finish_publications", "check_prefetch_progress", "release_request"),
     ),
     "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": (
         *("linker", "components", "tree_components", "insert", "touch_prefix", "root_node_handle"),
-        *("inc_lock_ref", "dec_lock_ref", "_pool_available", "session"),
+        *("inc_lock_ref", "dec_lock_ref", "_pool_available", "check_hicache_events", "_commit_linker_offloads"),
+        *("_evict", "_evict_device_leaf"),
     ),
-    "sglang.srt.session.streaming_session:StreamingSession": ("slots",),
-    "sglang.srt.session.streaming_session:SessionSlot": ("lock",),
-    "sglang.srt.mem_cache.base_prefix_cache:TreeLock": ("node",),
     "sglang.srt.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore": (
         *("collect_path_info", "collect_full_device_indices", "get_parent_node_id", "get_component_device_value"),
-        "build_external_linker_offload_transfers",
+        *("build_external_linker_offload_transfers", "component_evictable_size"),
     ),
     "sglang.srt.mem_cache.unified_cache.unified_tree_core_interface:TreePathNodeInfo": (
         *("node_id", "path_start", "path_end", "num_children"),
@@ -170,9 +170,23 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.base_prefix_cache:InsertParams": ("key", "session_id"),
     "sglang.srt.mem_cache.base_prefix_cache:InsertResult": ("last_device_node", "prefix_len"),
     "sglang.srt.mem_cache.base_prefix_cache:IncLockRefResult": ("to_dec_params",),
-    "sglang.srt.managers.req:Req": ("linker_offload_skip_prefix_len",),
-    "sglang.srt.managers.scheduler:Scheduler": ("running_batch",),
-    "sglang.srt.managers.schedule_batch:ScheduleBatch": ("reqs",),
+    "sglang.srt.managers.req:Req": (
+        *("linker_offload_skip_prefix_len", "cache_request_handle", "owner_list", "priority", "finished"),
+        *("init_next_round_input", "prefix_len", "extend_end", "origin_input_ids", "output_ids"),
+    ),
+    "sglang.srt.arg_groups.fields.schedule:Schedule": ("launches_before_result",),
+    "sglang.srt.sampling.sampling_params:SamplingParams": ("max_new_tokens",),
+    "sglang.srt.managers.scheduler:Scheduler": (
+        *("running_batch", "last_batch", "chunked_req", "waiting_queue", "pause_state", "get_admission_cap"),
+        *("enable_priority_scheduling", "schedule_low_priority_values_first", "new_token_ratio_tracker"),
+        "chunked_prefill_size",
+    ),
+    "sglang.srt.managers.scheduler_components.pause_state:PauseState": ("paused",),
+    "sglang.srt.managers.scheduler_components.new_token_ratio_tracker:NewTokenRatioTracker": ("current",),
+    "sglang.srt.managers.schedule_batch:ScheduleBatch": (
+        *("reqs", "tree_cache", "forward_mode", "extend_num_tokens", "check_decode_mem"),
+    ),
+    "sglang.srt.model_executor.forward_batch_info:ForwardMode": ("is_extend",),
     "sglang.srt.observability.req_time_stats:SchedulerReqTimeStats": ("scheduler_recv_time",),
 }
 SGLANG_STORAGE: Requirements = {

@@ -142,7 +142,8 @@ class Admission:
         for position, waiting in enumerate(head):
             if waiting.awaits_room or (waiting.is_in_flight and waiting.is_probe):
                 break
-            if waiting.is_in_flight:
+            # A load that has ended in the second poll may have failed. The next step's match shows that.
+            if waiting.is_in_flight or waiting.request.prefix_len < waiting.expected_tokens:
                 first_loading = first_loading or waiting
                 continue
 
@@ -167,19 +168,16 @@ class Admission:
         head: list[_Waiting] = []
         has_looked_up = False
         lookahead = _LOOKAHEAD
+        fits = True
         for waiting in queue:
             if waiting.is_in_flight:
                 head.append(waiting)
                 continue
 
-            # A locked prefix no longer counts as room, so it is charged once however many requests share it.
             request = waiting.request
             request.init_next_round_input(cache, cow_mamba=False)
-            if is_tree_node(request.last_node):
-                unlock = lock(cache, request.last_node)
-                locks.callback(unlock)
-            room.charge(request, request.prefix_len)
-            fits = room.suffices() or (is_idle and not head)
+            if fits:  # once a request does not fit, no later one may take the room that it waits for
+                fits = room.take(request, locks, must_fit=is_idle and not head)
 
             if not _needs_lookup(waiting, cache.page_size):
                 waiting.expected_tokens = request.prefix_len
@@ -239,15 +237,28 @@ class _Room:
         for state in cache.linker.prefetches.values():
             has_slots = state.lookup_future is None
             if not state.discard:
-                self.charge(state.req, len(state.key) if has_slots else state.device_hit_len)
+                self._charge(state.req, len(state.key) if has_slots else state.device_hit_len)
 
-    def charge(self, request: Any, held_tokens: int) -> None:
+    def take(self, request: Any, locks: contextlib.ExitStack, must_fit: bool) -> bool:
+        """Add a request that has just been matched, and return whether it fits. If so, locks holds its prefix."""
+        # A locked prefix no longer counts as room, so it is charged once however many requests share it.
+        with contextlib.ExitStack() as own_lock:
+            if is_tree_node(request.last_node):
+                own_lock.callback(lock(self._cache, request.last_node))
+            self._charge(request, request.prefix_len)
+
+            fits = must_fit or self._suffices()
+            if fits:
+                locks.push(own_lock.pop_all())
+        return fits
+
+    def _charge(self, request: Any, held_tokens: int) -> None:
         """Add what a request needs, beyond a prefix that has its slots, to load or compute its prompt and to reply."""
         prompt_tokens = len(request.full_untruncated_fill_ids) - held_tokens
         for pool in self._needed:
             self._needed[pool] += self._slots(pool, prompt_tokens + _reply_tokens(request))
 
-    def suffices(self) -> bool:
+    def _suffices(self) -> bool:
         cache = self._cache
         for pool, slots in self._needed.items():
             if slots > cache._pool_available(pool) + cache.tree_core.component_evictable_size(pool):

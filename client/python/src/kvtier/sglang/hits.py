@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvtier._integration.admission import max_wait, new_load_key
+from kvtier._integration.admission import MIN_WAIT, max_wait, new_load_key
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._integration.prefill import MIN_SAMPLE_TOKENS, PrefillRate
@@ -71,7 +71,7 @@ class _Hit:
 
     # Written by the scheduler thread.
     prompt: Prompt | None = None  # as of the latest lookup, including the one that is declined on arrival
-    is_counted: bool = False  # in the node's hit rate
+    has_lookup: bool = False  # only the first counts in the node's hit rate
     needs_end: bool = False  # the decision thread has been given the hit since `end_load`
     has_ended: bool = False  # the request has left the queue
 
@@ -134,6 +134,7 @@ class Hits:
         rank: int,
         local_parts: int,
         block_tokens: int,
+        load_timeout: float,
         running_prefill: Callable[[], int],
     ) -> None:
         """Start without requests.
@@ -145,6 +146,7 @@ class Hits:
             rank: Rank 0 decides and prefetches for all.
             local_parts: The parts that the ranks on this server read.
             block_tokens: SGLang's page size.
+            load_timeout: The seconds after which SGLang discards an incomplete load.
             running_prefill: Returns the tokens that the running requests have yet to prefill.
         """
         self._link = link
@@ -153,6 +155,7 @@ class Hits:
         self._decides = rank == 0
         self._local_parts = local_parts
         self._block_tokens = block_tokens
+        self._load_timeout = load_timeout
         self._running_prefill = running_prefill
 
         self._thread = start_pool(1, "kvtier-prefetch")
@@ -209,8 +212,9 @@ class Hits:
             UnavailableError: The node is down or hung.
         """
         hit = self._hits.get(request) or _Hit()
-        finding = self._transfers.lookup(prompt.hashes, prompt.first, counted=self._decides and not hit.is_counted)
-        hit.is_counted = True
+        counted = self._decides and not hit.has_lookup
+        finding = self._transfers.lookup(prompt.hashes, prompt.first, counted)
+        hit.has_lookup = True
         hit.prompt = prompt
         hit.needs_prefetch = True
 
@@ -343,7 +347,11 @@ class Hits:
             loads += decision is not None and decision.limit is None
 
         rate = self._rate.tokens_per_second
-        return max_wait(blocks * self._block_tokens / rate, queued_tokens / rate, loads)
+        worthwhile_wait = max_wait(blocks * self._block_tokens / rate, queued_tokens / rate, loads)
+
+        # A load that runs into its timeout only wastes reads. A prefetch has a head start until the first lookup.
+        head_start = 0 if hit.has_lookup else queued_tokens / rate
+        return min(worthwhile_wait, max(head_start + self._load_timeout, MIN_WAIT))
 
     def _release(self, hit: _Hit) -> None:
         if hit.decision is not None:

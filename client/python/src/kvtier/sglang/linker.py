@@ -177,6 +177,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     supported_load_modes = ("prefetch",)  # a failed layer-wise load would abort its request
     prefetch_async_lookup = True
     layer_done_counter = None
+    _chosen_policy: str | None = None  # the user's prefetch_policy
 
     @property
     def prefetch_policy(self) -> str:
@@ -217,7 +218,6 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         options.reject_unknown()
 
         self.forward_stream = forward_stream
-        self._chosen_policy: str | None = None
         self._is_on_gpu = False
         self.pools: dict[Any, Any] = {}  # SGLang transfers only the pools named here
         self._transfers: Transfers | None = None  # None if the engine runs without the cache
@@ -288,6 +288,10 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
                 self._saves, self._transfers, pools.rank, params, self.record_transfer_ready
             )
 
+        self._fetch_timeout = settings.fetch_timeout
+        self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
+        self._queued_timeout = settings.fetch_timeout if options.is_set("fetch_timeout") else LOAD_TIMEOUT
+
         rate = PrefillRate(settings.prefill_rate)
         self._timer = PrefillTimer(rate, overlaps=get_schedule().launches_before_result)
         self._hits = Hits(
@@ -297,14 +301,11 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             rank=pools.rank,
             local_parts=_local_parts(server_args, pools),
             block_tokens=params.page_size,
+            load_timeout=self._queued_timeout,
             running_prefill=lambda: unfinished_prefill(scheduler) if scheduler is not None else 0,
         )
         # Outside an engine there is no queue, so a request loads on arrival.
         self._admission = Admission(scheduler, self._hits) if scheduler is not None else None
-
-        self._fetch_timeout = settings.fetch_timeout
-        self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
-        self._queued_timeout = settings.fetch_timeout if options.is_set("fetch_timeout") else LOAD_TIMEOUT
 
         check_page_size(params.page_size, params.token_to_kv_pool_allocator.get_kvcache())
 

@@ -178,6 +178,16 @@ def test_burst_that_exceeds_the_engines_cache_hits(run: Run, model: str, exclusi
     assert run(scenario, model, ranks=2, exclusive=exclusive) == ([24] * 12, 12)
 
 
+def test_cached_prompts_behind_a_hit_do_not_take_its_room(run: Run) -> None:
+    def scenario(server: Server) -> tuple[list[int], int]:
+        prompts = [text(seed, 40) for seed in range(5)]
+        for prompt in prompts:
+            server.engine.prefill(prompt)
+        return server.resume(*map(server.engine.submit, prompts)), len(server.jobs)
+
+    assert run(scenario) == ([40] * 5, 5)
+
+
 def test_prefix_that_is_evicted_while_its_request_waits_is_loaded(run: Run) -> None:
     def scenario(server: Server) -> list[int]:
         server.engine.prefill(text("mine", 30))
@@ -276,7 +286,8 @@ def test_miss_starts_in_the_step_of_its_arrival(run: Run) -> None:
 def test_urgent_request_keeps_its_place_while_it_loads(run: Run, preempts: bool) -> None:
     def scenario(server: Server) -> list[int]:
         server.store(text("urgent", 20))
-        running = [server.engine.submit(text(seed, 2), priority=0, reply=20 + 200 * seed) for seed in range(2)]
+        replies = (200, 200 if preempts else 20)  # a place becomes free in either way
+        running = [server.engine.submit(text(seed, 2), priority=0, reply=reply) for seed, reply in enumerate(replies)]
         server.steps(3)
         earlier = [server.engine.submit(text(seed, 2), priority=0, reply=50) for seed in range(2, 12)]
         server.steps(3)
@@ -409,8 +420,12 @@ def test_waiting_hits_are_decided_once_and_prefetched(run: Run, node: Node, mode
 
 
 @with_disk
-@pytest.mark.parametrize("is_queued", [False, True], ids=["at once", "queued"])
-def test_declined_hit_is_computed_on_all_ranks_without_a_read(run: Run, node: Node, is_queued: bool) -> None:
+@pytest.mark.parametrize(("queued", "fetch_timeout", "limit"), [(0, 200, 38.4), (2, 200, 166.4), (0, 30, 30)])
+def test_declined_hit_is_computed_on_all_ranks_without_a_read(
+    run: Run, node: Node, queued: int, fetch_timeout: float, limit: float
+) -> None:
+    """The hit's prefill takes 38.4 s, and that of each request ahead of it 64 s."""
+
     def scenario(server: Server) -> list[int]:
         server.store_on_disk(text(1, 60))
         limits = []
@@ -418,15 +433,14 @@ def test_declined_hit_is_computed_on_all_ranks_without_a_read(run: Run, node: No
             1
         ]
 
-        ahead = [server.engine.submit(text(seed, 100)) for seed in range(2, 2 + 2 * is_queued)]
+        ahead = [server.engine.submit(text(seed, 100)) for seed in range(2, 2 + queued)]
         hit = server.resume(server.engine.submit(text(1, 60)), *ahead)[:1]
         if server.engine.rank == 0:
-            own, queued = 60 * PAGE_TOKENS / 100, len(ahead) * 100 * PAGE_TOKENS / 100
-            assert limits == [pytest.approx(own + queued, rel=0.05)]
+            assert limits == [pytest.approx(limit, rel=0.05)]
             assert counter("declined_tokens") == 60 * PAGE_TOKENS
         return hit
 
-    assert run(scenario, ranks=2, prefill_rate=100) == [0]
+    assert run(scenario, ranks=2, prefill_rate=100, fetch_timeout=fetch_timeout) == [0]
     assert sum(metrics(node, "kvtier_disk_read_bytes_total").values()) < PAGE_BYTES
 
 
