@@ -13,7 +13,8 @@ import (
 //
 // A mark is only a hint. It ends with the block's next use and with its engine, and it has no effect while
 // the block has a rank above 0 or waits for a write to a lower tier. Other engines miss behind an evicted
-// block, so a block that two engines use, or that a peer or a session relies on, is never marked.
+// block, so a block that two engines use, or that a peer or a session relies on, is never marked. Nor is
+// any block of a tenant whose pages go to a disk; see acceptsMarks.
 
 // EngineID identifies an attached engine. The zero value stands for an unknown one.
 type EngineID uint32
@@ -64,6 +65,8 @@ func (h *Hierarchy) RemoveEngine(engine EngineID) {
 // them. All of its blocks must belong to one tenant. It returns the errors of Lookup.
 //
 // A mark is no use of a block. The engine has just saved or loaded it, which has been counted.
+//
+// Even if the tenant accepts no marks, the engine counts as exclusive, because it still saves as one.
 func (h *Hierarchy) MarkHeld(engine EngineID, ns paging.NamespaceID, hashes []paging.BlockHash) error {
 	if err := h.addExclusiveEngine(engine, ns); err != nil {
 		return err
@@ -84,8 +87,26 @@ func (h *Hierarchy) MarkHeld(engine EngineID, ns paging.NamespaceID, hashes []pa
 			return
 		}
 
-		b.flags |= engineHeld
-		c.ram.updateMarked(b)
+		if c.acceptsMarks(c.index.namespaceOf(b).tenant) {
+			b.flags |= engineHeld
+			c.ram.updateMarked(b)
+		}
+	})
+}
+
+// acceptsMarks reports whether a tenant's blocks may be marked. A save does not return a block from a disk to
+// RAM, so with a disk, marks would move most hits there, and gain no capacity that matters.
+//
+// The health of the disks plays no part. While they fail, new blocks wait for write-back, which suspends a mark.
+func (c *catalog) acceptsMarks(t *tenant) bool { return c.lastLevelOf(t) == c.ram }
+
+// clearRefusedMarksLocked ends the marks of the tenants that no longer accept any. It releases the lock periodically.
+func (h *Hierarchy) clearRefusedMarksLocked() {
+	c := h.catalog
+	h.eachBlockLocked(func(b *block) {
+		if !c.acceptsMarks(c.index.namespaceOf(b).tenant) {
+			c.clearMark(b)
+		}
 	})
 }
 

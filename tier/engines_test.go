@@ -138,24 +138,71 @@ func TestMarkedBlocksGoFirstUnlessSomethingNeedsThem(t *testing.T) {
 	}
 }
 
-func TestMarkWaitsForTheDisk(t *testing.T) {
-	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
-		old, held := promptHashes(1, 16), promptHashes(2, 4)
-		cache.write.Engine = cache.AddEngine()
-		cache.putDurable(old)
-		cache.putPrefix(held)
-		cache.mark(held)
+func TestMarksAreIgnoredIfPagesGoToADisk(t *testing.T) {
+	ramOnly := func(c *testCache) { c.setLimits(tier.Quota{RAMOnly: true}) }
+	withDisk := func(c *testCache) { c.setLimits(tier.Quota{}) }
+	detachDisk := func(c *testCache) { c.DetachDisk(0) }
+	old, held := promptHashes(1, 16), promptHashes(2, 16)
+	mark := func(c *testCache) { c.mark(held) }
 
-		// This write does not wait, so it drops any dirty victim.
-		cache.putWithTimeout(0, promptHashes(3, ramPages-len(old)-len(held)+4), 0, allParts, tier.CommitOptions{})
-		if got := cache.countInRAM(held); got != len(held) {
-			t.Fatalf("%d blocks have stayed until their write-back, want %d", got, len(held))
+	for name, tc := range map[string]struct {
+		isRAMOnly bool // at first
+		events    []func(*testCache)
+		isMarked  bool
+	}{
+		"disk":                    {false, []func(*testCache){mark}, false},
+		"failed disk":             {false, []func(*testCache){detachDisk, mark}, false},
+		"RAM-only":                {true, []func(*testCache){mark}, true},
+		"RAM-only after a reload": {true, []func(*testCache){mark, ramOnly}, true},
+		"no longer RAM-only":      {true, []func(*testCache){mark, withDisk}, false},
+		"RAM-only again":          {true, []func(*testCache){mark, withDisk, ramOnly}, false},
+		"marked again":            {true, []func(*testCache){withDisk, mark, ramOnly, mark}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+				cache.setLimits(tier.Quota{RAMOnly: tc.isRAMOnly})
+				cache.write.Engine = cache.AddEngine()
+				cache.putPrefix(old)
+				cache.putPrefix(held)
+				time.Sleep(time.Minute) // for write-back
+				for _, event := range tc.events {
+					event(cache)
+				}
+
+				want := 0
+				if tc.isMarked {
+					want = 10
+				}
+				cache.putPrefix(promptHashes(3, ramPages-len(old)-len(held)+10))
+				if got := cache.evictionsFromRAM("engine_held"); got != want {
+					t.Errorf("%d blocks were evicted for their marks, want %d", got, want)
+				}
+			})
+		})
+	}
+}
+
+func TestReloadKeepsTheMarksOfOtherTenants(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ns := singlePartNamespace(64 * kib)
+		cache := &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant, "other")}
+		cache.start(tier.Config{Arena: cache.ram}, tiertest.NewMap(4*mib))
+		quotas := map[string]tier.Quota{cache.ns.Tenant: {RAMOnly: true}, "other": {RAMOnly: true}}
+		cache.must(cache.SetQuotas(quotas))
+
+		held := promptHashes(1, 4)
+		for _, c := range []*testCache{cache.asTenant("other"), cache} {
+			c.write.Engine = c.AddEngine()
+			c.putPrefix(held)
+			c.mark(held)
 		}
+		cache.must(cache.SetQuotas(map[string]tier.Quota{cache.ns.Tenant: {RAMOnly: true}, "other": {}}))
 
-		time.Sleep(time.Minute)
-		cache.putPrefix(promptHashes(4, len(held)))
-		if inRAM, usable := cache.countInRAM(held), cache.lookupPrefixLen(held); inRAM != 0 || usable != len(held) {
-			t.Errorf("%d written blocks are in RAM and %d are usable, want 0 and %d", inRAM, usable, len(held))
+		for id := range 20 {
+			cache.putPrefix(promptHashes(2+id, 16))
+		}
+		if got := cache.evictionsFromRAM("engine_held"); got != len(held) {
+			t.Errorf("%d blocks were evicted for their marks, want %d", got, len(held))
 		}
 	})
 }
@@ -295,10 +342,12 @@ func TestEvictionByLastUseIsLimitedToTheTenantOfAnExclusiveEngine(t *testing.T) 
 }
 
 func TestMarkedBlocksAreNotOfferedToPeers(t *testing.T) {
-	withFullDisk(t, func(t *testing.T, cache *testCache) {
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
 		cache.write.Engine = cache.AddEngine()
-		for id := range 8 {
-			cache.mark(promptHashes(id, 8))
+		for id := range ramPages / 7 {
+			cache.putPrefix(promptHashes(id, 7))
+			time.Sleep(time.Second)
+			cache.mark(promptHashes(id, 7))
 		}
 
 		cold, _ := cache.Cluster().ColdBlocks()

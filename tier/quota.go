@@ -94,8 +94,13 @@ func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 
 	h.namespaces.quotas = after
 	h.catalog.disks.shareWriteBudgets(quotas)
+	hasRefusedMarks := false
 	for _, t := range h.namespaces.tenants {
+		mayHaveMarks := t.exclusiveEngines > 0 && h.catalog.acceptsMarks(t)
 		t.quota = after[t.name]
+		if mayHaveMarks && !h.catalog.acceptsMarks(t) {
+			hasRefusedMarks = true
+		}
 	}
 	for _, l := range h.catalog.levels {
 		for _, t := range h.namespaces.tenants {
@@ -104,6 +109,10 @@ func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 		if l.arena != nil {
 			_ = l.arena.SetQuotas(quotasIn(l, quotas)) // checked above
 		}
+	}
+
+	if hasRefusedMarks {
+		h.clearRefusedMarksLocked()
 	}
 	return nil
 }
