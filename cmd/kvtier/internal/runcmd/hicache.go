@@ -30,6 +30,10 @@ const (
 
 	storageSizing = "every rank keeps a host cache, which --" + hicacheSizeFlag + " limits and the node's RAM " +
 		"duplicates, so give the node a small --ram and a large --nvme"
+
+	// exclusiveConditions are those that the engine's arguments do not show.
+	exclusiveConditions = `keep "exclusive" only if each conversation stays on one engine, and give kvtier ` +
+		"--nvme 0, because a node with a disk ignores it; behind a round-robin balancer, it can triple the prefill"
 )
 
 // flagChangesError is the refusal of a command, with the changes after which run accepts it.
@@ -38,6 +42,7 @@ type flagChangesError struct {
 	remove []string // flags without their values
 	add    []string
 	sizing string
+	note   string // may be empty
 }
 
 func (c *flagChangesError) Error() string {
@@ -46,6 +51,9 @@ func (c *flagChangesError) Error() string {
 		lines = append(lines, "remove: "+strings.Join(c.remove, " "))
 	}
 	lines = append(lines, "add:    "+shellJoin(c.add...), "memory: "+c.sizing)
+	if c.note != "" {
+		lines = append(lines, "note:   "+c.note)
+	}
 
 	// Settings such as a salt separate one user's pages from another's, so they must not get lost.
 	if slices.Contains(c.remove, "--"+linkerConfigFlag) || slices.Contains(c.remove, "--"+storageConfigFlag) {
@@ -68,7 +76,7 @@ func replaceHiCache(given options) error {
 	if given.count(dcpFlag) > 1 && hasStorageBackend(given) {
 		reason = fmt.Sprintf("--%s rules out kvtier's storage backend, but not its linker", dcpFlag)
 	}
-	return &flagChangesError{
+	refusal := &flagChangesError{
 		reason: reason,
 		remove: remove,
 		add: []string{
@@ -76,11 +84,22 @@ func replaceHiCache(given options) error {
 		},
 		sizing: linkerSizing(given),
 	}
+	if wantsExclusive(given) {
+		refusal.note = exclusiveConditions
+	}
+	return refusal
 }
 
-// wantsExclusive reports whether the linker's setting "exclusive" should replace HiCache's policy. A decode engine
-// allocates whole prompts without notice, so its linker could not save the evicted pages in time.
+// wantsExclusive reports whether the linker's setting "exclusive" should replace HiCache's policy. Other engines miss
+// what an exclusive one holds, so no argument may suggest that conversations move.
 func wantsExclusive(given options) bool {
+	// SGLang spreads requests over its replicas. A storage backend is either a disk or a pool that engines share.
+	hasReplicas := given.count(dpFlag) > 1 || given.count(attentionDPFlag) > 1
+	if hasReplicas || given.isOn(storageFlag) {
+		return false
+	}
+
+	// A decode engine gets each prompt from a prefill engine.
 	return given[hicachePolicyFlag] == writeBack && given[disaggregationFlag] != "decode"
 }
 

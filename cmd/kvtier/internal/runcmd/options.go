@@ -73,6 +73,7 @@ var aliases = map[string]string{
 	"tensor-parallel-size":            tpFlag,
 	"pipeline-parallel-size":          ppFlag,
 	"data-parallel-size":              dpFlag,
+	"attention-data-parallel-size":    attentionDPFlag,
 	"decode-context-parallel-size":    dcpFlag,
 	"attention-context-parallel-size": cpFlag,
 }

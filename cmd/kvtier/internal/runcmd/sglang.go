@@ -3,6 +3,8 @@ package runcmd
 import (
 	"fmt"
 	"maps"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -23,6 +25,7 @@ const (
 	tpFlag            = "tp-size"
 	ppFlag            = "pp-size"
 	dpFlag            = "dp-size"
+	attentionDPFlag   = "attn-dp-size"
 	cpFlag            = "attn-cp-size"
 	dcpFlag           = "dcp-size"
 	prefillCPFlag     = "enable-prefill-cp"
@@ -45,11 +48,20 @@ const (
 // cacheConflicts are the switches with which neither adapter works.
 var cacheConflicts = []string{"enable-lmcache", "disable-radix-cache", "enable-kv-cache-sharding"}
 
+var (
+	// unlinkable matches the architectures whose pools only HiCache can copy, in SGLang 1.0. With the linker,
+	// Qwen3.8-Flash-Next would run without the cache, and ERNIE 5.5 would not start.
+	unlinkable = regexp.MustCompile(`^(Qwen4(Exp|Moe)?For|Ernie5_5)`)
+
+	// unlinkableName matches the names of those models. It is used only if the config.json is not on this machine.
+	unlinkableName = regexp.MustCompile(`(?i)qwen3\.8-flash-next|ernie-5\.5`)
+)
+
 // sglangFlags are all flags that run reads, and whose abbreviations it must therefore expand.
 var sglangFlags = slices.Concat(
 	[]string{linkerFlag, linkerBackendFlag, linkerConfigFlag, hicacheFlag, hicacheAliasFlag},
 	[]string{storageFlag, storageConfigFlag, hicacheSizeFlag, hicacheRatioFlag, hicachePolicyFlag, serversFlag},
-	[]string{disaggregationFlag},
+	[]string{disaggregationFlag, attentionDPFlag},
 	[]string{tpFlag, ppFlag, dpFlag, cpFlag, dcpFlag, prefillCPFlag, unifiedMemoryFlag, layerSplitFlag, hostLayoutFlag},
 	cacheConflicts, pageSizeFlags, slices.Sorted(maps.Keys(aliases)),
 )
@@ -131,13 +143,13 @@ func sglangNotices(command []string) (notices []string) {
 		notices = append(notices, fmt.Sprintf("%s rules out kvtier's linker, so SGLang gets HiCache with kvtier's "+
 			"storage backend; %s", obstacle, storageSizing))
 	case wantsExclusive(given) && !strings.Contains(given[linkerConfigFlag], "exclusive"):
-		notices = append(notices, fmt.Sprintf("--%s has no effect on kvtier's linker; for the same effect, use %s",
-			hicachePolicyFlag, shellJoin("--"+linkerConfigFlag, advisedLinkerConfig(given))))
+		notices = append(notices, fmt.Sprintf("--%s has no effect on kvtier's linker; for the same effect, use %s; %s",
+			hicachePolicyFlag, shellJoin("--"+linkerConfigFlag, advisedLinkerConfig(given)), exclusiveConditions))
 	}
 	return notices
 }
 
-// linkerObstacle returns the flag that leaves only the storage backend, or "".
+// linkerObstacle returns the flag or the model that leaves only the storage backend, or "".
 func linkerObstacle(given options) string {
 	for _, flag := range []string{ppFlag, cpFlag} {
 		if given.count(flag) > 1 {
@@ -148,6 +160,11 @@ func linkerObstacle(given options) string {
 		if given.isOn(flag) {
 			return "--" + flag
 		}
+	}
+
+	architecture, name := readModel(given[modelFlag]).architecture, filepath.Base(given[modelFlag])
+	if unlinkable.MatchString(architecture) || (architecture == "" && unlinkableName.MatchString(name)) {
+		return "the model's KV cache"
 	}
 	return ""
 }
@@ -161,7 +178,7 @@ func checkAnyAdapter(given options) error {
 	}
 	if obstacle := linkerObstacle(given); obstacle != "" && given.count(dcpFlag) > 1 {
 		return fmt.Errorf("kvtier cannot cache for this engine, because %s rules out its linker and --%s its "+
-			"storage backend; remove one of the two flags", obstacle, dcpFlag)
+			"storage backend; remove --%[2]s", obstacle, dcpFlag)
 	}
 	return nil
 }

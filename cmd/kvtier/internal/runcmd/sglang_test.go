@@ -57,13 +57,19 @@ func TestAdvisedFlagsAreAccepted(t *testing.T) {
 		{"--enable-hicache --hicache-write-policy write_through_selective", "KvtierLinker", "exclusive"},
 		{back, `{"exclusive":true}`, "hicache"},
 		{back + " --disaggregation-mode decode", "KvtierLinker", "exclusive"},
-		{back + mooncake, `{"exclusive":true}`, "hicache"},
+		{back + " --dp-size 2", "KvtierLinker", "exclusive"},
+		{back + " --tp 8 --attn-dp-size 8", "KvtierLinker", "exclusive"},
+		{back + " --tp 8 --attention-data-par 2", "KvtierLinker", "exclusive"},
+		{back + mooncake, "KvtierLinker", "exclusive"},
+		{back + mooncake, "KvtierLinker", "hicache"},
 		{back + salted, `{"exclusive":true,"salt":"a"}`, "hicache"},
-		{back + storage + " --dcp-size 8", `{"exclusive":true}`, "hicache"},
+		{back + storage + " --dcp-size 8", "KvtierLinker", "hicache"},
 		{"--hicache-storage-backend file", "KvtierLinker", "hicache"},
 		{back + " --pp-size 2", back + " --pp-size 2" + storage, "linker"},
 		{back + mooncake + " --enable-prefill-cp", storage, "mooncake"},
 		{"--pp-size 2 --enable-unified-cache-external-linker" + salted, storage, "linker"},
+		{"--model Qwen3.8-Flash-Next --enable-unified-cache-external-linker", storage, "linker"},
+		{"--model Qwen3.8-Flash-Next " + back, storage, "linker"},
 	} {
 		command := strings.Fields("sglang serve qwen --page-size 64 " + c.flags)
 		_, refusal := missingArgs(command)
@@ -72,7 +78,12 @@ func TestAdvisedFlagsAreAccepted(t *testing.T) {
 			continue
 		}
 
-		command = followAdvice(command, refusal.Error())
+		advice := refusal.Error()
+		if strings.Contains(advice, `"exclusive":true`) != strings.Contains(advice, exclusiveConditions) {
+			t.Errorf("%s: exclusive and its conditions must come together: %s", c.flags, advice)
+		}
+
+		command = followAdvice(command, advice)
 		got := strings.Join(command, " ")
 		if added, err := missingArgs(command); err != nil || len(added) > 0 {
 			t.Errorf("%s: the advised command %s lacks %q (error %v)", c.flags, got, added, err)
@@ -100,18 +111,13 @@ func TestAdvisedRAMCoversAllRanksAndStaging(t *testing.T) {
 	}
 }
 
-func TestPageSizeIsAddedOnlyWhereHarmless(t *testing.T) {
+// writeModels enters a new directory, and writes each config.json below it. Hugging Face's cache is in "home".
+func writeModels(t *testing.T, configs map[string]string) {
+	t.Helper()
 	t.Chdir(t.TempDir())
 	t.Setenv("HF_HUB_CACHE", "")
 	t.Setenv("HF_HOME", "home")
-	const minimax = `{"architectures":["MiniMaxM3SparseForConditionalGeneration"]}`
-	for dir, config := range map[string]string{
-		"dense":      `{"architectures":["Qwen3ForCausalLM"]}`,
-		"mla":        `{"architectures":["KimiK3ForConditionalGeneration"],"text_config":{"kv_lora_rank":512}}`,
-		"llama-like": minimax,
-		"home/hub/models--acme--sparse/snapshots/1": minimax,
-		"home/hub/models--acme--dense/snapshots/1":  `{"architectures":["LlamaForCausalLM"]}`,
-	} {
+	for dir, config := range configs {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			t.Fatal(err)
 		}
@@ -119,6 +125,44 @@ func TestPageSizeIsAddedOnlyWhereHarmless(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+}
+
+func TestModelThatTheLinkerCannotCopyGetsTheStorageBackend(t *testing.T) {
+	writeModels(t, map[string]string{
+		"next":                       `{"architectures":["Qwen4ExpForConditionalGeneration"]}`,
+		"renamed":                    `{"architectures":["Qwen4MoeForConditionalGeneration"]}`,
+		"ernie":                      `{"architectures":["Ernie5_5_MoeForCausalLM"]}`,
+		"Qwen3.8-Flash-Next-Distill": `{"architectures":["Qwen3ForCausalLM"]}`,
+	})
+	for model, wantsBackend := range map[string]bool{
+		"next":                        true,
+		"renamed":                     true,
+		"ernie":                       true,
+		"Qwen/Qwen3.8-Flash-Next-FP8": true, // not downloaded yet
+		"Qwen/Qwen3.8-27B":            false,
+		"Qwen3.8-Flash-Next-Distill":  false,
+	} {
+		command := []string{"sglang", "serve", model}
+		added, err := missingArgs(command)
+		hasBackend, hasLinker := slices.Contains(added, storageConfig), slices.Contains(added, linkerConfig)
+		if err != nil || hasBackend != wantsBackend || hasLinker == wantsBackend {
+			t.Errorf("%s: added %q (error %v)", model, added, err)
+		}
+		if notices := sglangNotices(command); (len(notices) > 0) != wantsBackend {
+			t.Errorf("%s: notices %q", model, notices)
+		}
+	}
+}
+
+func TestPageSizeIsAddedOnlyWhereHarmless(t *testing.T) {
+	const minimax = `{"architectures":["MiniMaxM3SparseForConditionalGeneration"]}`
+	writeModels(t, map[string]string{
+		"dense":      `{"architectures":["Qwen3ForCausalLM"]}`,
+		"mla":        `{"architectures":["KimiK3ForConditionalGeneration"],"text_config":{"kv_lora_rank":512}}`,
+		"llama-like": minimax,
+		"home/hub/models--acme--sparse/snapshots/1": minimax,
+		"home/hub/models--acme--dense/snapshots/1":  `{"architectures":["LlamaForCausalLM"]}`,
+	})
 
 	const draft = " --speculative-algo EAGLE --speculative-eagle-topk "
 	for args, wantNotice := range map[string]string{
@@ -160,8 +204,9 @@ func TestPageSizeIsAddedOnlyWhereHarmless(t *testing.T) {
 
 func TestCostlyChoicesAreExplained(t *testing.T) {
 	for flags, want := range map[string]string{
-		"--pp-size 2":                       "--pp-size rules out kvtier's linker",
-		"--hicache-write-policy write_back": `{"exclusive":true}`,
+		"--pp-size 2": "--pp-size rules out kvtier's linker",
+		"--hicache-write-policy write_back": `{"exclusive":true},"linker_module_path":"kvtier.sglang"}'; ` +
+			exclusiveConditions,
 	} {
 		notices := sglangNotices(strings.Fields("sglang serve qwen " + flags))
 		if len(notices) != 1 || !strings.Contains(notices[0], want) {
