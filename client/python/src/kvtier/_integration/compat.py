@@ -170,7 +170,9 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.base_prefix_cache:InsertParams": ("key", "session_id"),
     "sglang.srt.mem_cache.base_prefix_cache:InsertResult": ("last_device_node", "prefix_len"),
     "sglang.srt.mem_cache.base_prefix_cache:IncLockRefResult": ("to_dec_params",),
+    "sglang.srt.mem_cache.common:storage_prefetch_end": (),
     "sglang.srt.managers.req:Req": (
+        *("positional_embed_overrides", "refresh_fill_ids", "_compute_max_prefix_len"),
         *("linker_offload_skip_prefix_len", "cache_request_handle", "owner_list", "priority", "finished"),
         *("init_next_round_input", "prefix_len", "extend_end", "origin_input_ids", "output_ids"),
     ),

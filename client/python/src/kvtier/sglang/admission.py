@@ -17,6 +17,7 @@ import contextlib
 from dataclasses import dataclass
 from typing import Any
 
+from kvtier.sglang.hit_limit import max_hit_tokens
 from kvtier.sglang.hits import Hits, unfinished_prefill
 from kvtier.sglang.tree import is_tree_node, lock
 
@@ -179,7 +180,7 @@ class Admission:
             if fits:  # once a request does not fit, no later one may take the room that it waits for
                 fits = room.take(request, locks, must_fit=is_idle and not head)
 
-            if not _needs_lookup(waiting, cache.page_size):
+            if not _needs_lookup(waiting, cache):
                 waiting.expected_tokens = request.prefix_len
                 waiting.awaits_room = False
             elif waiting.awaits_room and not fits:
@@ -217,10 +218,10 @@ class Admission:
         return [request for request in requests if request is not None and not request.finished()]
 
 
-def _needs_lookup(waiting: _Waiting, page_tokens: int) -> bool:
+def _needs_lookup(waiting: _Waiting, cache: Any) -> bool:
     """Return whether the node may have pages that a request, which has just been matched, lacks."""
     request = waiting.request
-    lacks_a_page = len(request.full_untruncated_fill_ids) - request.prefix_len > page_tokens
+    lacks_a_page = request.prefix_len < max_hit_tokens(request, cache)
     has_lost_pages = request.prefix_len < waiting.expected_tokens
     return bool(lacks_a_page and waiting.lookups < _MAX_LOOKUPS and (not waiting.lookups or has_lost_pages))
 

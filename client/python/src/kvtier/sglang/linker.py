@@ -46,6 +46,7 @@ from kvtier.sglang import callers, keys, metrics, side_state, weights
 from kvtier.sglang.admission import Admission
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.exclusive import ExclusiveCache
+from kvtier.sglang.hit_limit import max_hit_tokens
 from kvtier.sglang.hits import Answer, Hits, PrefillTimer, Prompt, unfinished_prefill
 from kvtier.sglang.hooks import find_mismatches, observe, wrap
 from kvtier.sglang.page_size import check_page_size
@@ -363,11 +364,12 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             return None
         try:
             chain = callers.lookup_chain(_keys_of(transfers))
-            prompt = Prompt(keys.hash_keys(chain.keys), chain.first)
+            hashes = keys.hash_keys(chain.keys)
+            prompt = Prompt(hashes[: _usable_blocks(chain) * BLOCK_HASH_BYTES], chain.first)
             if self._admission is not None and self._admission.is_looking_up:
                 return self._hits.lookup(chain.request, prompt)
 
-            self._record(self._session_of(chain), prompt.hashes[: chain.first * BLOCK_HASH_BYTES], prompt.hashes)
+            self._record(self._session_of(chain), hashes[: chain.first * BLOCK_HASH_BYTES], prompt=hashes)
             if self._admission is None:
                 return self._hits.lookup(chain.request, prompt)
             self._hits.arrive(chain.request, prompt)
@@ -567,6 +569,13 @@ def _local_parts(server_args: Any, pools: DevicePools) -> int:
     """Return a mask of the parts that the ranks on rank 0's server read."""
     local_ranks = max(server_args.tp_size // server_args.nnodes, 1)
     return sum(1 << index for index, part in enumerate(pools.parts) if min(part.ranks) < local_ranks)
+
+
+def _usable_blocks(chain: callers.Chain) -> int:
+    """Return how many blocks of a lookup's chain SGLang would use as a hit."""
+    if chain.request is None:
+        return len(chain.keys)
+    return int(max(max_hit_tokens(chain.request, chain.cache) // chain.cache.page_size, chain.first))
 
 
 def _keys_of(transfers: list[Any]) -> list[str]:
