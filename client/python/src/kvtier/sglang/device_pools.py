@@ -33,6 +33,14 @@ GROUPS = ("kv", "swa", "mamba")  # SGLang's pool names, by group number
 # Pages of this size fit a copier's device buffer. Changing it changes the namespaces of divided states.
 _DIVIDED_PAGE_BYTES = 32 << 20
 
+# `kvtier run` adds these flags for the models that it knows.
+_USE_STORAGE_BACKEND = (
+    "use the storage backend, with these flags instead of the linker's: --enable-hierarchical-cache "
+    "--hicache-storage-backend dynamic --hicache-storage-backend-extra-config "
+    """'{"backend_name":"kvtier","module_path":"kvtier.sglang","class_name":"KvtierHiCache","interface_v1":1,"""
+    """"hicache_storage_pass_prefix_keys":true}'"""
+)
+
 
 @dataclass(frozen=True)
 class _Buffers:
@@ -266,4 +274,4 @@ def _alternative() -> str:
         changes.append("remove --enable-int8-mamba-checkpoint")
     if get_parallel().dcp_enabled and not changes:
         changes.append("remove --dcp-size")
-    return f"{' and '.join(changes)}, or run without kvtier" if changes else "use the storage backend"
+    return f"{' and '.join(changes)}, or run without kvtier" if changes else _USE_STORAGE_BACKEND
