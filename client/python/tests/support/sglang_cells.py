@@ -79,7 +79,7 @@ def _cells(engine: Engine, slots: torch.Tensor, state: Any, window: int) -> Iter
     drafts = scheduler.draft_worker._draft_model_runners() if scheduler.draft_worker else ()
     for number, runner in enumerate((scheduler.tp_worker.model_runner, *drafts)):
         pool = runner.token_to_kv_pool
-        if type(pool).__name__.startswith("DeepSeekV4"):
+        if type(pool).__name__.startswith(("DeepSeekV4", "Ernie5_5")):
             yield from _compressed_cells(f"model{number}", pool, slots, recent, engine.cache.page_size)
         else:
             yield from _attention_cells(f"model{number}", pool, runner.model_config, slots, recent)
@@ -89,6 +89,12 @@ def _cells(engine: Engine, slots: torch.Tensor, state: Any, window: int) -> Iter
         for kind, layers in enumerate((states.temporal, *states.conv)):
             for layer, buffer in enumerate(layers):
                 yield Cell(f"state{kind} stage{stage} layer{layer} rank{rank}", "state", buffer, state)
+
+        # Qwen3.8-Flash-Next keeps further states for its per-layer embeddings.
+        convolutions, ngrams = engine.allocator.state.short_conv_pool, engine.allocator.state.ngram_pool
+        if convolutions.enabled:
+            for number, buffer in enumerate((*convolutions.conv_state, ngrams.context)):
+                yield Cell(f"side state{number} stage{stage} rank{rank}", "state", buffer, state)
 
 
 def _attention_rank() -> int:
@@ -119,6 +125,11 @@ def _attention_cells(model: str, cache: Any, config: Any, slots: torch.Tensor, r
             name = f"{model} {pool_name} stage{parallel.pp_rank} layer{layer} {role} {share}"
             yield Cell(name, kind, buffer, rows[:: pool.page_size] // pool.page_size if role == "index" else rows)
 
+    if ratio := getattr(cache, "qsa_compress_ratio", 0):  # an index key stands for that many tokens
+        for layer in cache.full_attention_layer_id_mapping:
+            name = f"{model} layer{layer} index rank{_attention_rank()}"
+            yield Cell(name, "token", cache.get_qsa_compressed_k_buffer(layer), slots[::ratio] // ratio)
+
 
 def _layers(pool: Any) -> Iterator[tuple[int, str, torch.Tensor]]:
     for layer in range(pool.start_layer, pool.start_layer + pool.layer_num):
@@ -138,23 +149,32 @@ def _layers(pool: Any) -> Iterator[tuple[int, str, torch.Tensor]]:
 
 
 def _compressed_cells(model: str, pool: Any, slots: torch.Tensor, recent: torch.Tensor, page: int) -> Iterator[Cell]:
-    """Yield the cells of DeepSeek-V4, whose rows are pages. All ranks compute the same bytes."""
+    """Yield the cells of DeepSeek-V4, V4.1 or ERNIE 5.5, whose rows are pages. All ranks compute the same bytes."""
 
     def pages(indices: torch.Tensor, size: int) -> torch.Tensor:
         return (indices // size).unique_consecutive()
 
-    for layer in pool.stage_layer_ids:
+    if latent := getattr(pool, "mla_kv_pool", None):  # ERNIE's layers that have no window
+        for layer, role, buffer in _layers(latent):
+            rows = pages(slots, latent.page_size) if role == "index" else slots
+            yield Cell(f"{model} layer{layer} {role}", "token", buffer, rows)
+
+    for layer in pool.swa_layer_ids():
         name, ratio = f"{model} layer{layer}", pool.layer_mapping[layer].compress_ratio
         rows = pages(recent, pool.get_swa_key_page_size())
         yield Cell(f"{name} window", "window", pool.get_swa_key_buffer_radix(layer), rows)
-        if ratio:
-            rows = pages(slots // ratio, pool.get_extra_key_page_size(layer))
-            yield Cell(f"{name} compressed", "token", pool.get_extra_key_buffer(layer), rows)
+        reads_earlier_layer = ratio in (1, 2) and pool.source_layer_of(layer) != layer
+        if not ratio or reads_earlier_layer:
+            continue
+
+        rows = pages(slots // ratio, pool.get_extra_key_page_size(layer))
+        yield Cell(f"{name} compressed", "token", pool.get_extra_key_buffer(layer), rows)
+        if ratio <= 4:
+            rows = pages(slots // ratio, pool.get_index_k_page_size(ratio))
+            yield Cell(f"{name} index", "token", pool.get_index_k_with_scale_buffer(layer), rows)
         if ratio != 4:
             continue
 
-        rows = pages(slots // ratio, pool.get_index_k_page_size())
-        yield Cell(f"{name} index", "token", pool.get_index_k_with_scale_buffer(layer), rows)
         last = recent.view(-1, min(page, len(recent)))[:, -_COMPRESSOR_TOKENS:].flatten()
         compressors = (pool.get_attention_compress_states(layer), pool.get_indexer_compress_states(layer))
         for number, states in enumerate(compressors):

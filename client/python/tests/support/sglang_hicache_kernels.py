@@ -11,14 +11,15 @@ from typing import Any
 
 import sglang_cuda  # noqa: F401  # isort: split
 import torch
+from sglang.srt.mem_cache import memory_pool_host
 from sglang.srt.mem_cache.pool_host import dsa, mamba, mha, mla
 
 
 def install() -> None:
-    """Replace the kernels of the pools for latent and grouped-query attention, indexers and recurrent states."""
-    for module in (dsa, mha, mla):
+    """Replace the kernels of the pools for latent, compressed and grouped-query attention, indexers and states."""
+    for module in (dsa, mha, mla, memory_pool_host):
         module.can_use_hicache_jit_kernel = module.can_use_write_back_jit_kernel = lambda *_, **__: False
-    for module in (dsa, mla):
+    for module in (dsa, mla, memory_pool_host):
         module.transfer_kv_per_layer_mla = _copy_layer
         module.transfer_kv_per_layer_mla_pf_lf = _load_layer
         module.transfer_kv_all_layer_mla_lf_pf = _back_up

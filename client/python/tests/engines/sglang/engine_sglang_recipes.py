@@ -12,6 +12,7 @@ import logging
 import re
 import shlex
 import subprocess
+from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -23,7 +24,9 @@ import sglang_recipes as recipes
 import torch
 from launcher import BINARY, ROOT, Node
 from model_shapes import GPT_OSS, LLAMA, MINIMAX_EAGLE
+from sglang.srt.managers.req import Req
 from sglang.srt.runtime_context import get_parallel
+from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang_cells import Cell, cached_cells, cells_of_batch, noise
 from sglang_engine import (
     Engine,
@@ -40,6 +43,7 @@ from sglang_recipes import DRAFT_STEPS, MTP, RECIPES, Recipe
 
 from kvtier._integration.nans import describe_coverage
 from kvtier.sglang.heads import HeadReplicas
+from kvtier.sglang.hit_limit import max_hit_tokens
 
 PAGES = 3  # that each prompt must hit
 MIN_TOKENS = 192  # the same, if pages are small
@@ -70,12 +74,15 @@ def complete(node: Node, recipe: Recipe) -> tuple[str, list[str]]:
         return path, flags + linker_flags()
 
     added = json.loads(flags[flags.index("--hicache-storage-backend-extra-config") + 1])
-    return path, [*flags, "--hicache-ratio", "0.1", *storage_flags(**added)]
+    return path, ["--hicache-ratio", "0.1", *flags, *storage_flags(**added)]
 
 
-def prompt_of(group: int, tokens: int) -> list[int]:
-    """Return the prompt of one group of DP attention, of which that many tokens can be reused."""
-    return [100 + group, *range(200, 200 + tokens + 9)]
+def prompt_of(group: int, tokens: int, tail: int = 0) -> list[int]:
+    """Return the prompt of one group of DP attention, of which that many tokens can be reused.
+
+    tail is how many tokens SGLang computes again at the end of any prompt.
+    """
+    return [100 + group, *range(200, 200 + tokens + tail + 9)]
 
 
 def compute(engine: Engine, prompt: list[int], tokens: int, damage: Callable[[list[Cell]], None] | None = None) -> None:
@@ -97,8 +104,9 @@ def compute(engine: Engine, prompt: list[int], tokens: int, damage: Callable[[li
         cell.bytes[cell.rows] = 0
     if engine.cache.enable_storage:
         for entry in engine.cache.host_pool_group.entries:
-            for buffer in entry.host_pool.get_hybrid_pool_buffer():
-                buffer.zero_()
+            if entry.host_pool.size_per_token:  # DeepSeek-V4's first pool only allocates slots
+                for buffer in entry.host_pool.get_hybrid_pool_buffer():
+                    buffer.zero_()
 
     # Make a load use other slots, and different ones in each pool.
     allocator, page = engine.allocator, engine.cache.page_size
@@ -106,6 +114,16 @@ def compute(engine: Engine, prompt: list[int], tokens: int, damage: Callable[[li
     getattr(allocator, "swa_attn_allocator", allocator).alloc(7 * page)
     if engine.scheduler.is_hybrid_ssm:
         allocator.state_slots.alloc(5)
+
+
+def check_hit(engine: Engine, prompt: list[int], tokens: int) -> list[Cell]:
+    """Check the length and the bytes of a prompt's hit, and return its cells."""
+    hit = len(prompt) - engine.prefill(prompt)
+    assert hit == tokens, f"{hit} of {len(prompt)} tokens have hit, instead of {tokens}"
+    cells = cached_cells(engine, prompt)
+    wrong = [cell.name for cell in cells if not torch.equal(cell.bytes[cell.rows], cell.computed(prompt))]
+    assert not wrong, f"wrong bytes in {len(wrong)} of {len(cells)} buffers, such as {wrong[0]}"
+    return cells
 
 
 @dataclass
@@ -138,6 +156,8 @@ def stored_parts(engine: Engine) -> dict[str, StoredPart]:
     # The storage backend has several namespaces, so the model's name does not select one.
     backend, found = engine.cache.cache_controller.storage_backend, {}
     for name, pool in backend._pools.items():
+        if pool.logical:
+            continue
         namespace = backend._namespace(name).id.hex()
         found[namespace] = StoredPart(
             namespace, "state" if name == "mamba" else "token", pool.layout.parts[0].page_bytes
@@ -151,15 +171,12 @@ def save_and_load(path: str, flags: list[str]) -> Report:
     page = engine.cache.page_size
     tokens = max(PAGES * page, MIN_TOKENS)
     group, groups = get_parallel().attn_dp_rank, get_parallel().attn_dp_size
-    compute(engine, prompt_of(group, tokens), tokens)
+    tail = engine.cache.window_reprefill_tail_tokens()
+    compute(engine, prompt_of(group, tokens, tail), tokens)
     in_parent("barrier")
 
     # Under DP attention, each group loads what its neighbour has saved.
-    prompt = prompt_of((group + 1) % groups, tokens)
-    assert len(prompt) - engine.prefill(prompt) == tokens, "the prompt did not hit"
-    cells = cached_cells(engine, prompt)
-    wrong = [cell.name for cell in cells if not torch.equal(cell.bytes[cell.rows], cell.computed(prompt))]
-    assert not wrong, f"wrong bytes in {len(wrong)} of {len(cells)} buffers, such as {wrong[0]}"
+    cells = check_hit(engine, prompt_of((group + 1) % groups, tokens, tail), tokens)
 
     adapter, nan_coverage = "storage backend", "nothing"
     if engine.cache.linker is not None:
@@ -245,6 +262,8 @@ SMALL_QWEN = recipes.with_layers(recipes.QWEN_397B, 4)
 SMALL_KIMI = recipes.with_layers(recipes.KIMI, 4)
 SMALL_GLM = recipes.with_layers(recipes.GLM, 4)
 SMALL_MINIMAX = recipes.with_layers(recipes.MINIMAX, 4)
+SMALL_V4_1 = recipes.DEEPSEEK_V4_1 | {"num_hidden_layers": 4, "compress_ratios": [0, 2, 1, 1, 0]}
+SMALL_V4_1 |= {"kv_source_layer_ids": [1, 2], "index_source_layer_ids": [1, 2], "candidate_source_layer_id": 2}
 TWO_HEADS = {"num_hidden_layers": 2, "num_key_value_heads": 2}
 SMALL_LLAMA = LLAMA | TWO_HEADS
 SMALL_GEMMA4 = recipes.GEMMA4 | {"num_hidden_layers": 6, "num_key_value_heads": 2, "num_global_key_value_heads": 1}
@@ -269,6 +288,44 @@ VARIANTS = [
 @pytest.mark.parametrize("recipe", VARIANTS, ids=lambda recipe: recipe.name)
 def test_variant_hits(node: Node, recipe: Recipe) -> None:
     check_recipe(node, recipe)
+
+
+@pytest.mark.parametrize(
+    ("config", "flags", "hit_pages"),
+    [
+        (SMALL_V4_1, "", [1, 2, 2, 2, 2, 2, 2, 3, 3]),
+        (SMALL_V4_1, f"{OWN_BACKEND} --hicache-ratio 1", [1, 2, 2, 2, 2, 2, 2, 3, 3]),
+        (recipes.with_layers(recipes.DEEPSEEK_V4, 4), MTP, [2, 2, 2, 2, 2, 3, 3, 3, 3]),
+    ],
+    ids=["v4.1", "v4.1 in the backend", "v4 with mtp"],
+)
+def test_hit_is_as_long_as_sglangs_own(node: Node, config: Any, flags: str, hit_pages: list[int]) -> None:
+    """DeepSeek-V4.1 has pages of 256 tokens, and computes a prompt's last 128 again."""
+
+    def own_hits(path: str, flags: list[str]) -> list[int]:
+        engine, hits = Engine(path, flags, hicache_copies=True), []
+        for length in (639, 640, 641, 768, 769, 770, 895, 896, 897):
+            probe, prompt = ([first, *range(1, length)] for first in (length, 2 * length))
+            engine.prefill(probe)
+            request = Req("probe", "", array("q", probe), SamplingParams())
+            tokens = length - engine.prefill(probe)
+            assert max_hit_tokens(request, engine.cache) == tokens
+
+            compute(engine, prompt, tokens)
+            check_hit(engine, prompt, tokens)
+            hits.append(tokens // engine.cache.page_size)
+        return hits
+
+    assert forked(own_hits, *complete(node, Recipe("m", "", config, flags))) == hit_pages
+
+
+def test_ernie_hits_in_the_storage_backend(node: Node) -> None:
+    report = forked(
+        save_and_load,
+        *complete(node, Recipe("ernie", "", recipes.SMALL_ERNIE, "--hicache-ratio 1")),
+        actions={"barrier": lambda: None},
+    )
+    assert report.adapter == "storage backend"
 
 
 def test_head_that_is_wrongly_shared_is_detected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -314,6 +371,13 @@ def start_and_listen(path: str, flags: list[str]) -> tuple[int, list[str]]:
     return engine.cache.page_size, [warning for warning in warnings if "page" in warning]
 
 
+def logged_reason(path: str, flags: list[str]) -> str:
+    """Start an engine that gets no cache, and return why."""
+    with mock.patch.object(logging.getLogger("kvtier"), "error") as error:
+        Engine(path, flags)
+    return error.call_args.args[1]
+
+
 TREE = "--speculative-algorithm EAGLE --speculative-num-steps 3 --speculative-eagle-topk 4"
 TREE += " --speculative-num-draft-tokens 8"
 
@@ -349,11 +413,15 @@ def test_warning_names_the_flags_that_fix_the_page_size(node: Node, config: Any,
 )
 def test_refusal_does_not_advise_a_backend_that_sglang_refuses(node: Node, flags: str, advice: str) -> None:
     recipe = Recipe("m", "", SMALL_QWEN, flags)
-
-    def logged_reason(path: str, flags: list[str]) -> str:
-        with mock.patch.object(logging.getLogger("kvtier"), "error") as error:
-            Engine(path, flags)
-        return error.call_args.args[1]
-
     for reason in on_ranks(recipe.ranks, logged_reason, *complete(node, recipe)):
         assert re.search(f"cannot copy this KV cache: .*; {advice}, or run without kvtier", reason)
+
+
+def test_refusal_names_the_flags_that_run_would_add(node: Node) -> None:
+    """The linker's log must help with the models that `kvtier run` does not know yet."""
+    path = checkpoint(node.directory / "m", recipes.with_layers(recipes.QWEN_NEXT, 4))
+    linker = ["--enable-unified-cache-external-linker", "--unified-cache-external-linker-backend", "dynamic"]
+
+    reason = forked(logged_reason, path, [*shlex.split(SMALL_POOLS), *linker, *linker_flags()])
+    given = ["--model-path", path, "--page-size", "64"]
+    assert given + shlex.split(reason.partition("instead of the linker's: ")[2]) == kvtier_run(BINARY, given)
