@@ -183,9 +183,12 @@ def test_cached_prompts_behind_a_hit_do_not_take_its_room(run: Run) -> None:
         prompts = [text(seed, 40) for seed in range(5)]
         for prompt in prompts:
             server.engine.prefill(prompt)
-        return server.resume(*map(server.engine.submit, prompts)), len(server.jobs)
+        wrapper, rejected = server.engine.cache.linker, []
+        cancel = wrapper._cancel_prefetch
+        wrapper._cancel_prefetch = lambda handle, reason="": (reason or rejected.append(handle), cancel(handle, reason))
+        return server.resume(*map(server.engine.submit, prompts)), len(rejected)
 
-    assert run(scenario) == ([40] * 5, 5)
+    assert run(scenario) == ([40] * 5, 0)
 
 
 def test_prefix_that_is_evicted_while_its_request_waits_is_loaded(run: Run) -> None:
