@@ -181,7 +181,7 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.managers.scheduler:Scheduler": (
         *("running_batch", "last_batch", "chunked_req", "waiting_queue", "pause_state", "get_admission_cap"),
         *("enable_priority_scheduling", "schedule_low_priority_values_first", "new_token_ratio_tracker"),
-        "chunked_prefill_size",
+        *("chunked_prefill_size", "max_total_num_tokens"),
     ),
     "sglang.srt.managers.scheduler_components.pause_state:PauseState": ("paused",),
     "sglang.srt.managers.scheduler_components.new_token_ratio_tracker:NewTokenRatioTracker": ("current",),

@@ -30,6 +30,10 @@ _LOOKAHEAD = 4
 _MAX_REPLY_TOKENS = 4096  # SGLang's own admission assumes no more either
 _STATES_PER_REQUEST = 4  # one to load, and up to three to start
 
+# With `exclusive`, a page takes room in both caches while it loads, and the node must meanwhile take the page that it
+# displaces. So concurrent loads from RAM get only this share of the engine's cache. They share one bus anyway.
+_EXCLUSIVE_LOAD_SHARE = 1 / 8
+
 
 @dataclass(eq=False)
 class _Waiting:
@@ -46,6 +50,8 @@ class _Waiting:
     awaits_room: bool = False
     # The prefix that SGLang has had or that a lookup has found. If SGLang has less, another lookup is due.
     expected_tokens: int = 0
+    # What its lookup or load may be copying from the node's RAM. 0 for a probe, and for a hit on a disk or a peer.
+    copied_tokens: int = 0
 
 
 class Admission:
@@ -55,10 +61,11 @@ class Admission:
         is_looking_up: The lookup that SGLang is making is this class's, and not that of an arrival.
     """
 
-    def __init__(self, scheduler: Any, hits: Hits) -> None:
+    def __init__(self, scheduler: Any, hits: Hits, is_exclusive: bool) -> None:
         self.is_looking_up = False
         self._scheduler = scheduler
         self._hits = hits
+        self._is_exclusive = is_exclusive
         self._waiting: dict[Any, _Waiting] = {}  # by request
         self._held: set[Any] = set()  # SGLang's handles of the requests that it must not start in this step
 
@@ -71,11 +78,13 @@ class Admission:
     def is_held(self, handle: Any) -> bool:
         return handle in self._held
 
-    def on_hit(self, request: Any, end_tokens: int) -> bool:
+    def on_hit(self, request: Any, end_tokens: int, is_in_memory: bool) -> bool:
         """Note that all ranks have found a request's prefix up to a token. Returns whether it may be loaded now."""
         waiting = self._waiting.get(request)
         if waiting is None:
             return True
+        if not waiting.is_probe:
+            waiting.copied_tokens = end_tokens - waiting.expected_tokens if is_in_memory else 0
         waiting.expected_tokens = end_tokens
         waiting.awaits_room = waiting.is_probe
         return not waiting.is_probe
@@ -166,6 +175,8 @@ class Admission:
         linker = cache.linker
         is_idle = not (running or self._scheduler.last_batch or linker.prefetches or linker.pending_offloads)
 
+        copied_tokens = sum(waiting.copied_tokens for waiting in queue if waiting.is_in_flight)
+
         head: list[_Waiting] = []
         has_looked_up = False
         lookahead = _LOOKAHEAD
@@ -180,22 +191,32 @@ class Admission:
             if fits:  # once a request does not fit, no later one may take the room that it waits for
                 fits = room.take(request, locks, must_fit=is_idle and not head)
 
-            if not _needs_lookup(waiting, cache):
+            missing_tokens = _tokens_to_look_up(waiting, cache)
+            may_load = fits and self._may_copy(copied_tokens, missing_tokens)
+            if not missing_tokens:
                 waiting.expected_tokens = request.prefix_len
                 waiting.awaits_room = False
-            elif waiting.awaits_room and not fits:
+            elif waiting.awaits_room and not may_load:
                 break
             else:
-                self._look_up(cache, waiting, is_probe=not fits)
+                waiting.copied_tokens = missing_tokens if may_load else 0
+                copied_tokens += waiting.copied_tokens
+                self._look_up(cache, waiting, is_probe=not may_load)
                 has_looked_up = True
             head.append(waiting)
 
             free_places -= 1
-            if free_places < 0 or not fits:
+            if free_places < 0 or not may_load:
                 lookahead -= 1
             if not lookahead:
                 break
         return head, has_looked_up
+
+    def _may_copy(self, copied_tokens: int, more_tokens: int) -> bool:
+        """Return whether another load may join those that copy from the node's RAM. One may have any size."""
+        if not (self._is_exclusive and copied_tokens and more_tokens):
+            return True
+        return bool(copied_tokens + more_tokens <= _EXCLUSIVE_LOAD_SHARE * self._scheduler.max_total_num_tokens)
 
     def _look_up(self, cache: Any, waiting: _Waiting, is_probe: bool) -> None:
         waiting.lookups += 1
@@ -218,12 +239,12 @@ class Admission:
         return [request for request in requests if request is not None and not request.finished()]
 
 
-def _needs_lookup(waiting: _Waiting, cache: Any) -> bool:
-    """Return whether the node may have pages that a request, which has just been matched, lacks."""
+def _tokens_to_look_up(waiting: _Waiting, cache: Any) -> int:
+    """Return how many tokens a request that has just been matched could load, or 0 if no lookup is due."""
     request = waiting.request
-    lacks_a_page = request.prefix_len < max_hit_tokens(request, cache)
     has_lost_pages = request.prefix_len < waiting.expected_tokens
-    return bool(lacks_a_page and waiting.lookups < _MAX_LOOKUPS and (not waiting.lookups or has_lost_pages))
+    is_due = waiting.lookups < _MAX_LOOKUPS and (not waiting.lookups or has_lost_pages)
+    return int(max(max_hit_tokens(request, cache) - request.prefix_len, 0)) if is_due else 0
 
 
 class _Room:

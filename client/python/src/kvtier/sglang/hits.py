@@ -2,7 +2,7 @@
 
 Every rank looks a request up, but only rank 0 decides. It then reports no more than the node has admitted, and the
 ranks load the longest prefix that all have reported. So unlike `admission`, this module may use clocks and the node's
-answers, but nothing here starts a lookup in SGLang or a collective.
+answers, but nothing here starts a lookup in SGLang.
 
 Decisions and prefetches share one thread. So each decision sees the earlier ones, and a load's admission, prefetch
 and end reach the node in order. Block indexes count from the start of the prompt.
@@ -17,6 +17,8 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
+
 from kvtier._integration.admission import MIN_WAIT, max_wait, new_load_key
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
@@ -30,6 +32,10 @@ from kvtier.types import BLOCK_HASH_BYTES, LoadKey, Tier
 
 # The queued requests to prefetch for. The node also limits the bytes, by the tenant's prefetch budget.
 _PREFETCH_WINDOW = 32
+
+# A load's key crosses a collective as two signed integers.
+_ID_OFFSET = 1 << 63
+_ABSTAIN = (1 << 63) - 1
 
 
 @dataclass(frozen=True)
@@ -53,6 +59,30 @@ class Answer(list[int]):
         self.request = request
         self.prompt = prompt
         self.key = key  # only rank 0's is used
+
+
+def agree(
+    answer: list[int], pages: int, rank: int, reduce: Callable[[torch.Tensor, Any], None]
+) -> tuple[int, bool, LoadKey]:
+    """Compare the ranks' answers to a lookup of so many pages, in one collective. All ranks must call this together.
+
+    Returns:
+        The longest length that all have found. Unless that is 0, also whether all have found their hits in memory,
+        and rank 0's key.
+    """
+    is_in_memory, key_id, due_micros = 0, _ABSTAIN, _ABSTAIN
+    if isinstance(answer, Answer):  # SGLang replaces that of a discarded lookup with an empty list
+        is_in_memory = int(answer.source is Tier.RAM)
+        if rank == 0:
+            key_id, due_micros = answer.key.id - _ID_OFFSET, int(answer.key.due * 1e6)
+
+    is_found = torch.zeros(pages + 1, dtype=torch.int64)
+    is_found[[0, *answer]] = 1
+    vote = torch.cat([torch.tensor([is_in_memory, key_id, due_micros]), is_found])
+    reduce(vote, torch.distributed.ReduceOp.MIN)
+
+    is_in_memory, key_id, due_micros = vote[:3].tolist()
+    return int(vote[3:].nonzero()[-1]), bool(is_in_memory), LoadKey(key_id + _ID_OFFSET, due_micros / 1e6)
 
 
 @dataclass(frozen=True)

@@ -47,7 +47,7 @@ from kvtier.sglang.admission import Admission
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.exclusive import ExclusiveCache
 from kvtier.sglang.hit_limit import max_hit_tokens
-from kvtier.sglang.hits import Answer, Hits, PrefillTimer, Prompt, unfinished_prefill
+from kvtier.sglang.hits import Answer, Hits, PrefillTimer, Prompt, agree, unfinished_prefill
 from kvtier.sglang.hooks import find_mismatches, observe, wrap
 from kvtier.sglang.page_size import check_page_size
 from kvtier.sglang.purges import PurgeFence
@@ -55,7 +55,7 @@ from kvtier.sglang.release import Release
 from kvtier.sglang.saves import Saves
 from kvtier.sglang.sharing import compare_ranks
 from kvtier.sglang.transfers import Pages, Transfers
-from kvtier.types import BLOCK_HASH_BYTES, Layout, LoadKey, unpack_hashes
+from kvtier.types import BLOCK_HASH_BYTES, Layout, unpack_hashes
 
 log = logging.getLogger("kvtier")
 
@@ -77,10 +77,6 @@ _HOOKED = {
     f"{_CACHE}._evict_device_leaf": ("self", "node_id", "tracker"),
     f"{_BATCH}.check_decode_mem": ("self", "selected_indices"),
 }
-
-# A load's key crosses a collective as two signed integers.
-_KEY_OFFSET = -(1 << 63)
-_NO_KEY = (1 << 63) - 1
 
 
 # Hooks. They stay installed for the life of the process, whichever linker a cache has.
@@ -306,7 +302,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             running_prefill=lambda: unfinished_prefill(scheduler) if scheduler is not None else 0,
         )
         # Outside an engine there is no queue, so a request loads on arrival.
-        self._admission = Admission(scheduler, self._hits) if scheduler is not None else None
+        self._admission = Admission(scheduler, self._hits, is_exclusive) if scheduler is not None else None
 
         check_page_size(params.page_size, params.token_to_kv_pool_allocator.get_kvcache())
 
@@ -389,15 +385,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         SGLang's default chooses the same prefix, but then repeats the lookup on its scheduler thread.
         """
-        # One reduction by minimum carries both: a flag for each length, and then the key.
-        vote = torch.zeros(num_pages + 3, dtype=torch.int64)
-        vote[[0, *result]] = 1
-        vote[-2:] = _NO_KEY
-        if isinstance(result, Answer) and self._rank == 0:
-            vote[-2], vote[-1] = result.key.id + _KEY_OFFSET, int(result.key.due * 1e6)
-        reduce(vote, torch.distributed.ReduceOp.MIN)
-
-        pages = int(vote[:-2].nonzero()[-1])
+        pages, is_in_memory, key = agree(result, num_pages, self._rank, reduce)
         if not pages:
             return 0, None
         assert isinstance(result, Answer)  # SGLang replaces it only with a miss
@@ -409,11 +397,10 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             self._transfers.touch(prompt.hashes[: end * BLOCK_HASH_BYTES], prompt.first)
 
         if self._admission is not None:
-            has_room = self._admission.on_hit(result.request, end * self._page_tokens)
+            has_room = self._admission.on_hit(result.request, end * self._page_tokens, is_in_memory)
             if not has_room:
                 return 0, None
 
-        key = LoadKey(int(vote[-2]) - _KEY_OFFSET, int(vote[-1]) / 1e6)
         return pages, functools.partial(self._load, Turn(key, result.source, self._queued_timeout))
 
     # Loads.

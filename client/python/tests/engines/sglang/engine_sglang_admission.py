@@ -257,6 +257,23 @@ def test_misses_start_as_early_as_without_a_cache(node: Node, model: str) -> Non
     assert sglang_engine.forked(first_steps, "kvtier")[-1] == sglang_engine.forked(first_steps, "none")[-1]
 
 
+@with_disk
+@pytest.mark.parametrize(("exclusive", "tier", "loads"), [(False, "ram", 6), (True, "ram", 3), (True, "disk", 6)])
+def test_exclusive_engine_limits_its_loads_from_ram(run: Run, exclusive: bool, tier: str, loads: int) -> None:
+    def scenario(server: Server) -> int:
+        prompts = [text(seed, 5) for seed in range(6)]
+        (server.store if tier == "ram" else server.store_on_disk)(*prompts)
+        server.linker._hits.prefetch = sglang_engine.nothing  # or the later hits would reach RAM first
+        server.hold_loads()
+        requests = [server.engine.submit(prompt) for prompt in prompts]
+        server.steps(20)
+        concurrent = len(server.engine.cache.linker.prefetches)
+        assert server.resume(*requests) == [5] * 6
+        return concurrent
+
+    assert run(scenario, "dense", "--max-running-requests 8", exclusive=exclusive, prefill_rate=1) == loads
+
+
 def test_step_matches_only_the_head_of_a_long_queue(run: Run) -> None:
     def scenario(server: Server) -> int:
         for seed in range(200):
