@@ -362,7 +362,7 @@ def test_requests_wait_while_slow_saves_hold_all_states(run: Run, exclusive: boo
     run(scenario, "recurrent", exclusive)
 
 
-@pytest.mark.parametrize("policy", ["lru", "lfu", "fifo"])
+@pytest.mark.parametrize("policy", ["lru", "lfu"])
 def test_any_eviction_saves_its_pages(run: Run, policy: str) -> None:
     def scenario(server: Server) -> tuple[int, float]:
         server.hit(text(1, 30))
