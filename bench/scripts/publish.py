@@ -8,6 +8,7 @@ that benchmark's tables are empty.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import os
@@ -341,10 +342,14 @@ def memory_table(r: Results) -> str:
     return format_table(header, map(row, ("kvtier-disk", "kvtier-ram", "mooncake-tight")))
 
 
-def sglang_table(title: str, systems: Iterable[str], cell: Callable[[str, str], str]) -> str:
-    """Format a table with a row for each scenario of `make bench-sglang`, and a column for each of the systems."""
-    rows = [(name.capitalize(), *(cell(name, system) for system in systems)) for name in sglang_cases.SCENARIOS]
-    return format_table((title, *(sglang_cases.SYSTEMS[system] for system in systems)), rows)
+def sglang_table(title: str, columns: dict[str, Callable[[str], str]]) -> str:
+    """Format a table from each column's function of a scenario of `make bench-sglang`. Empty rows are left out."""
+    rows = [(name.capitalize(), *(cell(name) for cell in columns.values())) for name in sglang_cases.SCENARIOS]
+    return format_table((title, *columns), [row for row in rows if set(row[1:]) != {"not run"}])
+
+
+def by_sglang_system(cell: Callable[[str, str], str]) -> dict[str, Callable[[str], str]]:
+    return {title: functools.partial(cell, system=system) for system, title in sglang_cases.SYSTEMS.items()}
 
 
 def divide_by_window(dividends: dict[int, int], divisors: dict[int, int]) -> list[float]:
@@ -356,18 +361,23 @@ def sglang_prefill_table(r: Results) -> str:
         prefill, minimum = (r.sglang_counts(scenario, system, key) for key in ("prefill_pages", "minimum_pages"))
         return format_runs(divide_by_window(prefill, minimum))
 
-    return sglang_table("Prefill over the minimum", sglang_cases.SYSTEMS, cell)
+    return sglang_table("Prefill over the minimum", by_sglang_system(cell))
 
 
 def sglang_verdicts_table(r: Results) -> str:
-    def cell(scenario: str, system: str) -> str:
+    def cell(scenario: str, system: str, baseline: str) -> str:
         if scenario in WITHDRAWN["SGLang"]:
             return "withdrawn"
-        ours, theirs = (r.sglang_counts(scenario, each, "prefill_pages") for each in (system, "write_back"))
+        ours, theirs = (r.sglang_counts(scenario, each, "prefill_pages") for each in (system, baseline))
         ratios = divide_by_window(ours, theirs)
         return f"{format_runs(ratios)} {format_verdict(ratios)}".strip()
 
-    return sglang_table("Prefill over `write_back`'s", ("kvtier", "kvtier-exclusive"), cell)
+    pairs = (("kvtier", "write_through"), ("kvtier", "write_back"), ("kvtier-exclusive", "write_back"))
+    columns = {
+        f"{sglang_cases.SYSTEMS[system]} over `{baseline}`": functools.partial(cell, system=system, baseline=baseline)
+        for system, baseline in pairs
+    }
+    return sglang_table("Prefill", columns)
 
 
 def sglang_bytes_table(r: Results, title: str, keys: Sequence[str], digits: int) -> str:
@@ -376,7 +386,7 @@ def sglang_bytes_table(r: Results, title: str, keys: Sequence[str], digits: int)
         medians = [format_median([size / MIB for size in sizes], digits) for sizes in runs if any(sizes)]
         return " + ".join(medians) or "not run"
 
-    return sglang_table(title, sglang_cases.SYSTEMS, cell)
+    return sglang_table(title, by_sglang_system(cell))
 
 
 def vllm_table(r: Results) -> str:
@@ -638,7 +648,7 @@ def plot_scoreboard(r: Results) -> Figure:
     figure.suptitle("kvtier's prefill over the best peer's, at equal bytes of pages (lower is better)")
     caption = (
         "Token counts, not time; no GPU. Median and range of three parts of an agent trace.\n"
-        "SGLang ran one request at a time; kvtier 0.4 loses its hits there when requests queue."
+        "SGLang had twelve concurrent clients."
     )
     figure.supxlabel(caption, fontsize=10)
     return figure

@@ -108,7 +108,8 @@ def compute(engine: Engine, prompt: list[int], tokens: int, damage: Callable[[li
                 for buffer in entry.host_pool.get_hybrid_pool_buffer():
                     buffer.zero_()
 
-    # Make a load use other slots, and different ones in each pool.
+    # Make a load use other slots, and different ones in each pool. An idle scheduler would report those as leaked.
+    engine.scheduler.on_idle = lambda: None
     allocator, page = engine.allocator, engine.cache.page_size
     getattr(allocator, "full_attn_allocator", allocator).alloc(5 * page)
     getattr(allocator, "swa_attn_allocator", allocator).alloc(7 * page)
