@@ -17,6 +17,7 @@ from __future__ import annotations
 import sglang_cuda  # isort: split
 
 import contextlib
+import functools
 import json
 import multiprocessing
 import multiprocessing.connection
@@ -313,6 +314,7 @@ def _replace_communication() -> None:
     def create_plain_group(self: Any, **options: Any) -> None:
         create_group(self, **options | {name: False for name in options if name.startswith("use_")})
 
+    @functools.wraps(init_disaggregation)  # the linker's check at startup looks for what it assigns
     def serve_alone(self: Any) -> None:  # the arguments and the pools remain those of a prefill engine
         runtime_context.get_context().override("test", disaggregation_mode="null")
         init_disaggregation(self)

@@ -14,6 +14,7 @@ compared decide here, because ranks that start different lookups would hang in S
 from __future__ import annotations
 
 import contextlib
+import enum
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,13 +22,13 @@ from kvtier.sglang.hit_limit import max_hit_tokens
 from kvtier.sglang.hits import Hits, unfinished_prefill
 from kvtier.sglang.tree import is_tree_node, lock
 
-# A request whose prefix SGLang keeps evicting computes the rest after this many lookups.
-_MAX_LOOKUPS = 8
+# A request whose prefix SGLang keeps evicting computes the rest after this many loads.
+_MAX_LOADS = 4
 
 # How many requests a step matches beyond those that could start. They let loads overlap with a full batch.
 _LOOKAHEAD = 4
 
-_MAX_REPLY_TOKENS = 4096  # SGLang's own admission assumes no more either
+_MAX_REPLY_TOKENS = 4096  # by default, SGLang's own admission assumes no more either
 _STATES_PER_REQUEST = 4  # one to load, and up to three to start
 
 # With `exclusive`, a page takes room in both caches while it loads, and the node must meanwhile take the page that it
@@ -35,23 +36,38 @@ _STATES_PER_REQUEST = 4  # one to load, and up to three to start
 _EXCLUSIVE_LOAD_SHARE = 1 / 8
 
 
+class _State(enum.Enum):
+    """How far a queued request has come.
+
+    A request that fits goes from DUE to LOADING, and then to DONE. One that does not goes to PROBING, and from there
+    to DONE after a miss, or through AWAITING_ROOM to LOADING after a hit.
+
+    A request that is DONE becomes DUE again if SGLang has less of its prefix than expected.
+    """
+
+    DUE = enum.auto()  # it needs a lookup
+    PROBING = enum.auto()  # its lookup only finds out whether there is a hit
+    AWAITING_ROOM = enum.auto()  # there is one; the requests behind it wait too
+    LOADING = enum.auto()  # SGLang runs its lookup, and then its load
+    DONE = enum.auto()
+
+
 @dataclass(eq=False)
 class _Waiting:
     """A request's stay in SGLang's queue. A retracted or preempted request begins a new one."""
 
     request: Any
+    state: _State = _State.DUE
     was_queued: bool = False  # a prefill engine's request first waits elsewhere, for its decode engine
-    lookups: int = 0
-    # From the start of a lookup until a step finds that SGLang has ended it, or the load that followed.
-    is_in_flight: bool = False
-    # The latest lookup began without room for the request, so it only finds out whether there is a hit.
-    is_probe: bool = False
-    # That probe has found one. The request and all those behind it wait until it fits.
-    awaits_room: bool = False
-    # The prefix that SGLang has had or that a lookup has found. If SGLang has less, another lookup is due.
+    loads: int = 0
+    # The prefix that SGLang should have once the request is DONE: its latest match, or the end of a hit since.
     expected_tokens: int = 0
-    # What its lookup or load may be copying from the node's RAM. 0 for a probe, and for a hit on a disk or a peer.
+    # While it is LOADING, the most that it copies from the node's RAM. 0 for a hit on a disk or a peer.
     copied_tokens: int = 0
+
+    @property
+    def is_in_flight(self) -> bool:
+        return self.state in (_State.PROBING, _State.LOADING)
 
 
 class Admission:
@@ -68,6 +84,10 @@ class Admission:
         self._is_exclusive = is_exclusive
         self._waiting: dict[Any, _Waiting] = {}  # by request
         self._held: set[Any] = set()  # SGLang's handles of the requests that it must not start in this step
+        self._first_held: Any = None  # the request among those that is next
+        self._has_closed_batch = False  # see `_close_batch`
+
+    # SGLang's events and questions.
 
     def enqueue(self, request: Any) -> None:
         """Hold a request that SGLang is about to queue."""
@@ -78,16 +98,31 @@ class Admission:
     def is_held(self, handle: Any) -> bool:
         return handle in self._held
 
+    def may_preempt(self, request: Any) -> bool:
+        """Return whether a queued request may preempt others. SGLang counts no room for the held ones ahead of it."""
+        return request is self._first_held or not self.is_held(request.cache_request_handle)
+
     def on_hit(self, request: Any, end_tokens: int, is_in_memory: bool) -> bool:
         """Note that all ranks have found a request's prefix up to a token. Returns whether it may be loaded now."""
         waiting = self._waiting.get(request)
         if waiting is None:
             return True
-        if not waiting.is_probe:
-            waiting.copied_tokens = end_tokens - waiting.expected_tokens if is_in_memory else 0
+
         waiting.expected_tokens = end_tokens
-        waiting.awaits_room = waiting.is_probe
-        return not waiting.is_probe
+        if waiting.state is _State.PROBING:
+            waiting.state = _State.AWAITING_ROOM
+            return False
+        waiting.loads += 1
+        waiting.copied_tokens = end_tokens - request.prefix_len if is_in_memory else 0
+        return True
+
+    def on_cancelled(self) -> None:
+        """Repeat the lookups and loads that were in flight. The linker has ended them all."""
+        for request, waiting in self._waiting.items():
+            if waiting.is_in_flight:
+                waiting.state = _State.DUE
+                self._held.add(request.cache_request_handle)
+                self._hits.end_load(request)
 
     def reset(self) -> None:
         """Leave all queued requests to SGLang."""
@@ -95,19 +130,34 @@ class Admission:
             self._hits.end(request)
         self._waiting.clear()
         self._held.clear()
+        self._close_batch(False)
+
+    # A step.
 
     def step(self, cache: Any) -> None:
         """Start the lookups that are due, and choose the requests that SGLang may start. Call it after its poll."""
         self._update(cache)
         queue = self._queue()
-        ready = self._advance(cache, queue) if queue else []
+        released = set(self._advance(cache, queue)) if queue else set()
 
-        # SGLang itself keeps a request from starting while it loads, for as long as its prefetch_policy says.
-        released = {*ready, *(waiting for waiting in queue if waiting.is_in_flight and not waiting.is_probe)}
+        # A policy with a timeout is SGLang's to apply. It keeps a loading request from starting until then.
+        if cache.prefetch_stop_policy != "wait_complete":
+            released.update(waiting for waiting in queue if waiting.state is _State.LOADING)
+
         arrived_early = [waiting for waiting in self._waiting.values() if not waiting.was_queued]
-        held = [waiting.request for waiting in (*queue, *arrived_early) if waiting not in released]
-        self._held = {request.cache_request_handle for request in held}
-        self._hits.prefetch(held)
+        held = [waiting for waiting in (*queue, *arrived_early) if waiting not in released]
+        self._held = {waiting.request.cache_request_handle for waiting in held}
+        self._first_held = held[0].request if held else None
+        self._hits.prefetch([waiting.request for waiting in held if waiting.state is not _State.LOADING])
+
+        holds_whole_queue = not released and 0 < len(queue) == len(self._scheduler.waiting_queue)
+        self._close_batch(holds_whole_queue)
+
+    def _close_batch(self, is_closed: bool) -> None:
+        """Keep SGLang from ranking and scanning a queue of which it can start nothing, as it does for a full batch."""
+        if is_closed or self._has_closed_batch:
+            self._scheduler.running_batch.batch_is_full = is_closed
+        self._has_closed_batch = is_closed
 
     def _update(self, cache: Any) -> None:
         """Forget the requests that have started or been aborted, and notice the lookups and loads that have ended."""
@@ -118,13 +168,17 @@ class Admission:
                 del self._waiting[request]
                 self._hits.end(request)
             elif waiting.is_in_flight and request.cache_request_handle not in cache.linker.prefetches:
-                waiting.is_in_flight = False
-                if not waiting.awaits_room:
-                    self._hits.end_load(request)
+                waiting.state = _State.DONE
+                self._hits.end_load(request)
 
     def _queue(self) -> list[_Waiting]:
-        """Return the queue in SGLang's order. It sorts arrivals only once it can start a request, which is too late."""
+        """Return the queue in the order in which requests get room."""
         queue = [self._waiting[request] for request in self._scheduler.waiting_queue if request in self._waiting]
+
+        # A hit that has been loaded goes first, or a policy that reorders the queue would get it evicted.
+        queue.sort(key=lambda waiting: not waiting.loads)
+
+        # SGLang sorts arrivals by priority only once it can start a request, which is too late for their loads.
         if self._scheduler.enable_priority_scheduling:
             queue.sort(key=self._rank)
         return queue
@@ -150,10 +204,11 @@ class Admission:
         ready = []
         first_loading: _Waiting | None = None
         for position, waiting in enumerate(head):
-            if waiting.awaits_room or (waiting.is_in_flight and waiting.is_probe):
+            if waiting.state in (_State.PROBING, _State.AWAITING_ROOM):
                 break
+
             # A load that has ended in the second poll may have failed. The next step's match shows that.
-            if waiting.is_in_flight or waiting.request.prefix_len < waiting.expected_tokens:
+            if waiting.state is _State.LOADING or waiting.request.prefix_len < waiting.expected_tokens:
                 first_loading = first_loading or waiting
                 continue
 
@@ -170,38 +225,34 @@ class Admission:
     ) -> tuple[list[_Waiting], bool]:
         """Match the head of the queue, and start its lookups. Returns that head, and whether any lookup has begun."""
         room = _Room(self._scheduler, cache, running)
+        copied_tokens = sum(waiting.copied_tokens for waiting in queue if waiting.state is _State.LOADING)
 
         # Nothing will make more room in an idle engine, so its first request loads whatever the estimate says.
-        linker = cache.linker
-        is_idle = not (running or self._scheduler.last_batch or linker.prefetches or linker.pending_offloads)
-
-        copied_tokens = sum(waiting.copied_tokens for waiting in queue if waiting.is_in_flight)
+        has_transfers = cache.linker.prefetches or cache.linker.pending_offloads
+        is_idle = not (running or has_transfers or self._scheduler.disagg_prefill_transfer_queue)
 
         head: list[_Waiting] = []
         has_looked_up = False
         lookahead = _LOOKAHEAD
-        fits = True
+        fits = True  # once a request does not fit, no later one may take the room that it waits for
         for waiting in queue:
+            # It has its room. It takes no place yet, or a few slow loads would keep everything else from starting.
             if waiting.is_in_flight:
                 head.append(waiting)
                 continue
 
-            request = waiting.request
-            request.init_next_round_input(cache, cow_mamba=False)
-            if fits:  # once a request does not fit, no later one may take the room that it waits for
-                fits = room.take(request, locks, must_fit=is_idle and not head)
-
-            missing_tokens = _tokens_to_look_up(waiting, cache)
+            missing_tokens = _match(waiting, cache)
+            if fits:
+                fits = room.take(waiting.request, locks, must_fit=is_idle and not head)
             may_load = fits and self._may_copy(copied_tokens, missing_tokens)
-            if not missing_tokens:
-                waiting.expected_tokens = request.prefix_len
-                waiting.awaits_room = False
-            elif waiting.awaits_room and not may_load:
+            if waiting.state is _State.AWAITING_ROOM and not may_load:
                 break
-            else:
+
+            if missing_tokens:
+                waiting.state = _State.LOADING if may_load else _State.PROBING
                 waiting.copied_tokens = missing_tokens if may_load else 0
                 copied_tokens += waiting.copied_tokens
-                self._look_up(cache, waiting, is_probe=not may_load)
+                self._look_up(cache, waiting.request)
                 has_looked_up = True
             head.append(waiting)
 
@@ -218,16 +269,10 @@ class Admission:
             return True
         return bool(copied_tokens + more_tokens <= _EXCLUSIVE_LOAD_SHARE * self._scheduler.max_total_num_tokens)
 
-    def _look_up(self, cache: Any, waiting: _Waiting, is_probe: bool) -> None:
-        waiting.lookups += 1
-        waiting.is_in_flight = True
-        waiting.is_probe = is_probe
-        waiting.awaits_room = False
-        waiting.expected_tokens = waiting.request.prefix_len
-
+    def _look_up(self, cache: Any, request: Any) -> None:
         self.is_looking_up = True
         try:
-            cache.linker.prefetch(waiting.request)
+            cache.linker.prefetch(request)
         finally:
             self.is_looking_up = False
 
@@ -239,12 +284,21 @@ class Admission:
         return [request for request in requests if request is not None and not request.finished()]
 
 
-def _tokens_to_look_up(waiting: _Waiting, cache: Any) -> int:
-    """Return how many tokens a request that has just been matched could load, or 0 if no lookup is due."""
+def _match(waiting: _Waiting, cache: Any) -> int:
+    """Match a request against SGLang's tree. Returns how many tokens to look up, or 0 if the request is now DONE."""
+    from sglang.srt.mem_cache.common import match_kv_cache  # late, so that the startup check reports its absence
+
     request = waiting.request
-    has_lost_pages = request.prefix_len < waiting.expected_tokens
-    is_due = waiting.lookups < _MAX_LOOKUPS and (not waiting.lookups or has_lost_pages)
-    return int(max(max_hit_tokens(request, cache) - request.prefix_len, 0)) if is_due else 0
+    limit = max_hit_tokens(request, cache)
+    tokens = request.full_untruncated_fill_ids
+    match_kv_cache(request, cache, tokens, max_prefix_len=request._compute_max_prefix_len(len(tokens)))
+
+    is_due = waiting.state is not _State.DONE or request.prefix_len < waiting.expected_tokens
+    waiting.expected_tokens = request.prefix_len
+    if is_due and waiting.loads < _MAX_LOADS and request.prefix_len < limit:
+        return int(limit - request.prefix_len)
+    waiting.state = _State.DONE
+    return 0
 
 
 class _Room:
@@ -312,5 +366,7 @@ class _Room:
 
 
 def _reply_tokens(request: Any) -> int:
+    from sglang.srt.beam_search.batch_tail import beam_decode_budget
+
     remaining = request.sampling_params.max_new_tokens - len(request.output_ids)
-    return int(max(min(remaining, _MAX_REPLY_TOKENS), 0))
+    return int(beam_decode_budget(request, max(min(remaining, _MAX_REPLY_TOKENS), 0)))

@@ -115,9 +115,11 @@ class ExclusiveCache:
 
     # The scheduler's steps.
 
-    def step(self, cache: Any) -> None:
-        """Begin a step, and mark the paths whose saves have ended."""
+    def begin_step(self) -> None:
         self._step_wait = 0.0
+
+    def step(self, cache: Any) -> None:
+        """Mark the paths whose saves have ended."""
         if len(self._entries) >= self._sweep_at:
             self._sweep(cache)
         while self._unmarked and self._unmarked[0][0] <= self._saves.settled:

@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from kvtier._integration.admission import MIN_WAIT, max_wait, new_load_key
+from kvtier._integration.admission import LOAD_TIMEOUT, MIN_WAIT, max_wait, new_load_key
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._integration.prefill import MIN_SAMPLE_TOKENS, PrefillRate
@@ -103,6 +103,8 @@ class _Hit:
     prompt: Prompt | None = None  # as of the latest lookup, including the one that is declined on arrival
     has_lookup: bool = False  # only the first counts in the node's hit rate
     needs_end: bool = False  # the decision thread has been given the hit since `end_load`
+    # Its latest lookup may get a decision, even after `end_load` if another rank has failed to start that lookup.
+    awaits_decision: bool = False
     has_ended: bool = False  # the request has left the queue
 
     # Written when a load ends.
@@ -110,7 +112,7 @@ class _Hit:
 
     # Written by the decision thread.
     decision: _Decision | None = None
-    ticket: Ticket | None = None  # of its latest prefetch
+    tickets: list[Ticket] = field(default_factory=list)  # a refused prefetch is repeated when another load ends
 
     # Written by several.
     end: int = 0  # of the prefix that the request will not compute, as far as that is known
@@ -224,6 +226,7 @@ class Hits:
         """Forget a request that has left the queue. Idempotent."""
         if (hit := self._hits.get(request)) is not None:
             hit.has_ended = True
+            hit.needs_end |= hit.awaits_decision
             self.end_load(request)
             del self._hits[request]
 
@@ -249,7 +252,8 @@ class Hits:
         hit.needs_prefetch = True
 
         is_in_memory = finding.done() and finding.result().source is Tier.RAM
-        hit.needs_end |= self._decides and not is_in_memory
+        hit.awaits_decision = self._decides and not is_in_memory
+        hit.needs_end |= hit.awaits_decision
 
         # SGLang cannot cancel the lookup, but its calls are bounded.
         answer: Future[Answer] = self._transfers.track(Future())
@@ -287,7 +291,7 @@ class Hits:
         hits = [self._hits[request] for request in held[:_PREFETCH_WINDOW]]
         due = [hit for hit in hits if hit.needs_prefetch and hit.prompt is not None]
         if self._is_ram_full:
-            due = [hit for hit in due if not hit.needs_end]  # the others have their decision
+            due = [hit for hit in due if not hit.needs_end]  # only new arrivals, which still need their decision
         for hit in due:
             hit.needs_end = True
         if due:
@@ -313,15 +317,21 @@ class Hits:
 
         if not found.longest:
             hit.needs_prefetch = False
-        elif not self._is_ram_full:  # a later hit must not take the space that an earlier one waits for
-            hit.ticket = self._link.client.prefetch(
-                self._link.namespace(),
-                prompt.until(hit.end),
-                first_block=prompt.first,
-                parts=self._local_parts,
-                load=key,
-            )
-            self._is_ram_full = hit.needs_prefetch = hit.ticket.refused > 0
+            return
+        if self._is_ram_full:  # a later hit must not take the space that an earlier one waits for
+            return
+
+        ticket = self._link.client.prefetch(
+            self._link.namespace(),
+            prompt.until(hit.end),
+            first_block=prompt.first,
+            parts=self._local_parts,
+            timeout=LOAD_TIMEOUT,
+            load=key,
+        )
+        hit.tickets.append(ticket)
+        hit.needs_prefetch = ticket.refused > 0
+        self._is_ram_full = ticket.refused > 0
 
     def _admit(self, hit: _Hit, prompt: Prompt, found: Found) -> tuple[Found, LoadKey]:
         """Return what to load of a hit that is not in memory, and the key of its reads. Never raises."""
@@ -386,8 +396,9 @@ class Hits:
     def _release(self, hit: _Hit) -> None:
         if hit.decision is not None:
             self._link.client.end_load(hit.decision.key)
-        if hit.ticket is not None:
-            with contextlib.suppress(KvtierError):  # the node releases the pages when the prefetch expires
-                hit.ticket.cancel()
-        hit.decision = hit.ticket = None
+        with contextlib.suppress(KvtierError):  # the node releases the pages when the prefetch expires
+            for ticket in hit.tickets:
+                ticket.cancel()
+        hit.decision = None
+        hit.tickets.clear()
         self._is_ram_full = False

@@ -25,10 +25,9 @@ from typing import Any
 
 import sglang
 import torch
-from sglang.srt.mem_cache.unified_cache import unified_cache_linker
-from sglang.srt.mem_cache.unified_cache.linker_factory import get_startup_linker_config
+from sglang.srt import runtime_context
+from sglang.srt.mem_cache.unified_cache import linker_factory, unified_cache_linker
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
-from sglang.srt.runtime_context import get_schedule
 
 from kvtier._integration.admission import LOAD_TIMEOUT
 from kvtier._integration.compat import SGLANG_LINKER
@@ -65,6 +64,8 @@ _SESSION_FIELDS = ("priority", "ttl", "mirror")  # of a request's "kvtier" field
 _WRAPPER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinkerWrapper"
 _CACHE = "mem_cache.unified_radix_cache.UnifiedRadixCache"
 _BATCH = "managers.schedule_batch.ScheduleBatch"
+_SCHEDULER = "managers.scheduler.Scheduler"
+_ADDER = "managers.scheduler_components.prefill_admission.PrefillAdder"
 
 # The parameters of the functions that the linker hooks. If one differs, the engine runs without the cache.
 _HOOKED = {
@@ -76,6 +77,8 @@ _HOOKED = {
     f"{_CACHE}._evict": ("self", "params", "demand", "satisfied"),
     f"{_CACHE}._evict_device_leaf": ("self", "node_id", "tracker"),
     f"{_BATCH}.check_decode_mem": ("self", "selected_indices"),
+    f"{_SCHEDULER}.process_paused_linker_io": ("self",),
+    f"{_ADDER}.preempt_to_schedule": ("self", "req", "request_retirer"),
 }
 
 
@@ -121,10 +124,29 @@ def _on_enqueued(wrapper: Any, req: Any) -> None:
         log_failure("lookup", e)
 
 
-def _on_polled(_: None, cache: Any) -> None:
-    """SGLang has polled the offloads, lookups and loads, as it does once per step, before it chooses a batch."""
-    if linker := _linker_of(cache.linker):
+def _poll(poll: Callable[[Any], None], cache: Any) -> None:
+    """SGLang polls the offloads, lookups and loads, as it does once per step, before it chooses a batch."""
+    linker = _linker_of(cache.linker)
+    if linker is not None and linker._exclusive is not None:
+        linker._exclusive.begin_step()  # the poll starts loads, which evict
+    poll(cache)
+    if linker is not None:
         linker._step(cache)
+
+
+def _on_paused(scheduler: Any) -> None:
+    """SGLang is paused. It no longer polls its loads, but would refuse to flush until they have ended."""
+    linker = _linker_of(scheduler.tree_cache.linker)
+    if linker is not None and scheduler.tree_cache.linker.prefetches:
+        linker._end_transfers(scheduler.tree_cache)
+
+
+def _preempt(preempt: Callable[[Any, Any, Any], bool], adder: Any, req: Any, request_retirer: Any) -> bool:
+    """SGLang preempts running requests for a queued one, before it asks whether that may start."""
+    linker = _linker_of(adder.tree_cache.linker)
+    if linker is not None and linker._admission is not None and not linker._admission.may_preempt(req):
+        return False
+    return preempt(adder, req, request_retirer)
 
 
 def _may_start(has_ended: Callable[[Any, Any], bool], wrapper: Any, request: Any) -> bool:
@@ -136,16 +158,18 @@ def _may_start(has_ended: Callable[[Any, Any], bool], wrapper: Any, request: Any
 
 
 def _can_decode(has_room: Callable[[Any, Any], bool], batch: Any, selected_indices: list[int] | None = None) -> bool:
-    """SGLang asks whether some requests of a batch have room for a step. If the last one has none, it aborts that."""
+    """SGLang asks whether some requests of a batch have room for a step. If not, it retracts or aborts some."""
     fits = has_room(batch, selected_indices)
-    is_last_request = selected_indices is not None and len(selected_indices) == 1
-    if fits or not is_last_request:
+    linker = _linker_of(batch.tree_cache.linker)
+    if fits or linker is None:
         return fits
 
-    linker = _linker_of(batch.tree_cache.linker)
-    if linker is None:
+    # A retraction costs less than ending all transfers. But SGLang aborts the last request, and any that cannot resume.
+    is_last_request = selected_indices is not None and len(selected_indices) == 1
+    can_all_resume = all(req.beam_group is None and req.resumable_by_reprefill for req in batch.reqs)
+    if can_all_resume and not is_last_request:
         return fits
-    linker._free_slots(batch.tree_cache)
+    linker._end_transfers(batch.tree_cache)
     return has_room(batch, selected_indices)
 
 
@@ -184,7 +208,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     @prefetch_policy.setter
     def prefetch_policy(self, policy: str) -> None:
         # SGLang assigns its default in the same way as the user's choice.
-        if "prefetch_policy" in (get_startup_linker_config() or {}):
+        if self._transfers is not None and "prefetch_policy" in (linker_factory.get_startup_linker_config() or {}):
             self._chosen_policy = policy
 
     def __init__(
@@ -234,7 +258,9 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         observe(f"{_WRAPPER}.commit_completed_offloads", _on_offloads_committed)
         observe(f"{_CACHE}.insert", _on_inserted, after=True)
         observe(f"{_WRAPPER}.prefetch", _on_enqueued)
-        observe(f"{_CACHE}.check_hicache_events", _on_polled, after=True)
+        observe(f"{_SCHEDULER}.process_paused_linker_io", _on_paused)
+        wrap(f"{_CACHE}.check_hicache_events", _poll)
+        wrap(f"{_ADDER}.preempt_to_schedule", _preempt)
         wrap(f"{_WRAPPER}.check_prefetch_progress", _may_start)
         wrap(f"{_BATCH}.check_decode_mem", _can_decode)
         if is_exclusive:
@@ -290,7 +316,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._queued_timeout = settings.fetch_timeout if options.is_set("fetch_timeout") else LOAD_TIMEOUT
 
         rate = PrefillRate(settings.prefill_rate)
-        self._timer = PrefillTimer(rate, overlaps=get_schedule().launches_before_result)
+        self._timer = PrefillTimer(rate, overlaps=runtime_context.get_schedule().launches_before_result)
         self._hits = Hits(
             link,
             self._transfers,
@@ -340,8 +366,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             log_failure("admitting the queued requests", e)
             self._admission.reset()
 
-    def _free_slots(self, cache: Any) -> None:
-        """End all transfers, because a running request has outgrown its reserve and needs the slots that they hold."""
+    def _end_transfers(self, cache: Any) -> None:
+        """Cancel the lookups and loads, and wait for the saves, so that the linker holds none of SGLang's slots."""
         assert self._transfers is not None
         wrapper = cache.linker
         for handle in list(wrapper.prefetches):
@@ -351,6 +377,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if wrapper.pending_offloads:
             cache._commit_linker_offloads()
         wrapper.check_prefetch_events()
+        if self._admission is not None:
+            self._admission.on_cancelled()
 
     # Lookups.
 
@@ -385,11 +413,12 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         SGLang's default chooses the same prefix, but then repeats the lookup on its scheduler thread.
         """
+        if self._transfers is None:
+            return 0, None
         pages, is_in_memory, key = agree(result, num_pages, self._rank, reduce)
         if not pages:
             return 0, None
         assert isinstance(result, Answer)  # SGLang replaces it only with a miss
-        assert self._transfers is not None
 
         # Count the hit as used, or the saves of the pages that it displaces might evict it from the node.
         prompt, end = result.prompt, result.prompt.first + pages

@@ -14,14 +14,15 @@ import prometheus_client
 import pytest
 from conftest import eventually
 from launcher import BINARY, Node
-from sglang.srt.managers.io_struct import AbortReq
+from sglang.srt.managers.io_struct import AbortReq, ContinueGenerationReqInput, PauseGenerationReqInput
+from sglang.srt.managers.req import Req
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang_engine import PAGE_BYTES, PAGE_TOKENS, in_parent, metrics, on_ranks
 from sglang_stamps import StampingModel
 
 from kvtier._integration.admission import LOAD_TIMEOUT
 from kvtier.errors import NotFoundError
-from kvtier.sglang import admission, hits
+from kvtier.sglang import admission, hits, tree
 from kvtier.types import Admission, LoadKey
 
 DEVICE_PAGES = 128
@@ -222,23 +223,56 @@ def test_slow_loads_leave_room_for_a_running_request(run: Run, model: str, phase
     assert run(scenario, model) == sizes
 
 
-def test_request_that_outgrows_its_reserve_gets_the_slots_of_loads(run: Run, monkeypatch: Any) -> None:
+@pytest.mark.parametrize("count", [1, 2], ids=["the last request", "requests that cannot resume"])
+def test_request_that_outgrows_its_reserve_gets_the_slots_of_loads(run: Run, monkeypatch: Any, count: int) -> None:
     monkeypatch.setattr(admission, "_MAX_REPLY_TOKENS", 0)
+    monkeypatch.setattr(Req, "resumable_by_reprefill", count == 1)
+    reply = 4 * PAGE_TOKENS + 10
 
     def scenario(server: Server) -> list[int]:
         prompts = [text(seed, 60) for seed in range(2)]
         server.store(*prompts)
-        running = server.engine.submit(text("running", 4), reply=4 * PAGE_TOKENS + 10)
+        running = [server.engine.submit(text(("running", seed), 7 - 3 * count), reply=reply) for seed in range(count)]
         server.steps(3)
 
         server.hold_loads()
         waiting = [server.engine.submit(prompt) for prompt in prompts]
-        server.steps(4 * PAGE_TOKENS + 20)
-        assert running.finished()
+        server.steps(reply + 10)
+        assert all(request.finished() for request in running)
         assert len(server.results("end_load")) == 2
-        return server.resume(running, *waiting)
+        return server.resume(*waiting, *running)[:2]
 
-    assert run(scenario, ranks=2) == [0, 60, 60]
+    assert run(scenario, ranks=2) == [60, 60]
+
+
+def test_hit_waits_for_the_pages_that_a_prefill_engine_is_sending(run: Run) -> None:
+    """A lock on a cached prompt stands in for the request in the transfer queue."""
+
+    def scenario(server: Server) -> list[int]:
+        server.store(text(1, 60))
+        sent = server.engine.submit(text("sent", 100))
+        server.resume(sent)
+        sent.init_next_round_input(server.engine.cache)
+        unlock = tree.lock(server.engine.cache, sent.last_node)
+        server.engine.scheduler.disagg_prefill_transfer_queue = [sent]
+
+        request = server.engine.submit(text(1, 60))
+        server.steps(20)
+        unlock()
+        server.engine.scheduler.disagg_prefill_transfer_queue = []
+        return server.resume(request)
+
+    assert run(scenario) == [60]
+
+
+@pytest.mark.parametrize("policy", ["random", "lpm"])
+def test_hits_survive_a_policy_that_reorders_the_queue(run: Run, policy: str) -> None:
+    def scenario(server: Server) -> tuple[list[int], int]:
+        prompts = [text(seed, 24) for seed in range(16)]
+        server.store(*prompts)
+        return server.resume(*(server.engine.submit(prompt, reply=12) for prompt in prompts)), len(server.jobs)
+
+    assert run(scenario, "dense", f"--schedule-policy {policy}") == ([24] * 16, 16)
 
 
 @each_model
@@ -274,8 +308,14 @@ def test_exclusive_engine_limits_its_loads_from_ram(run: Run, exclusive: bool, t
     assert run(scenario, "dense", "--max-running-requests 8", exclusive=exclusive, prefill_rate=1) == loads
 
 
-def test_step_matches_only_the_head_of_a_long_queue(run: Run) -> None:
+@pytest.mark.parametrize("limit", ["places", "room"])
+def test_step_matches_only_the_head_of_a_long_queue(run: Run, limit: str) -> None:
     def scenario(server: Server) -> int:
+        if limit == "room":
+            server.store(text("hit", 70))
+            server.engine.submit(text("running", 70), reply=100)
+            server.steps(12)
+            server.engine.submit(text("hit", 70))
         for seed in range(200):
             server.engine.submit(text(seed, 1), reply=100)
         server.steps(10)
@@ -283,6 +323,7 @@ def test_step_matches_only_the_head_of_a_long_queue(run: Run) -> None:
         matches = []
         match = server.engine.cache.match_prefix
         server.engine.cache.match_prefix = lambda params: (matches.append(None), match(params))[1]
+        server.engine.cache.check_prefetch_progress = matches.append
         server.steps(1)
         return len(matches)
 
@@ -339,7 +380,38 @@ def test_urgent_request_overtakes_a_hit_that_waits_for_room(run: Run) -> None:
     assert run(scenario, "dense", PRIORITIES) == [100, 0]
 
 
+def test_urgent_hits_that_do_not_fit_preempt_nobody(run: Run) -> None:
+    def scenario(server: Server) -> int:
+        prompts = [text(seed, 100) for seed in range(4)]
+        server.store(*prompts)
+        running = [server.engine.submit(text(("running", seed), 3), priority=0, reply=100) for seed in range(4)]
+        server.steps(8)
+        for prompt in prompts:
+            server.engine.submit(prompt, priority=100, reply=20)
+        for _ in range(5):
+            server.engine.step()
+        return sum(request.retraction_count for request in running)
+
+    assert run(scenario, "dense", "--enable-priority-scheduling") == 1
+
+
 # Waits.
+
+
+def test_paused_engine_can_flush_although_a_load_was_queued(run: Run) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.store(text(1, 20))
+        server.hold_loads()
+        request = server.engine.submit(text(1, 20))
+        server.steps(3)
+        server.engine.inputs.append(PauseGenerationReqInput(mode="retract"))
+        server.steps(1)
+        assert server.engine.scheduler.flush_cache()
+
+        server.engine.inputs.append(ContinueGenerationReqInput(torch_empty_cache=False))
+        return server.resume(request)
+
+    assert run(scenario, ranks=2) == [20]
 
 
 @pytest.mark.parametrize(("policy", "pages"), [(None, 20), ("wait_complete", 20), ("timeout", 0), ("best_effort", 0)])
@@ -510,7 +582,8 @@ def test_prefill_rate_is_the_engines_total(run: Run, monkeypatch: Any, overlaps:
     assert run(scenario, "dense", "" if overlaps else "--disable-overlap-schedule") == pytest.approx(1000, rel=0.01)
 
 
-def test_changed_hook_target_disables_the_cache(node: Node, monkeypatch: Any) -> None:
+@pytest.mark.parametrize("is_async", [True, False], ids=["background lookups", "blocking lookups"])
+def test_changed_hook_target_disables_the_cache(node: Node, monkeypatch: Any, is_async: bool) -> None:
     leaf = UnifiedRadixCache._evict_device_leaf
     monkeypatch.setattr(
         UnifiedRadixCache, "_evict_device_leaf", lambda self, tracker, node_id: leaf(self, node_id, tracker)
@@ -518,6 +591,7 @@ def test_changed_hook_target_disables_the_cache(node: Node, monkeypatch: Any) ->
 
     def scenario() -> float | None:
         engine = sglang_engine.start(BINARY, node, "dense", DEVICE_PAGES)
+        engine.cache.linker.prefetch_async_lookup = is_async
         engine.prefill(text(1, 4))
         return prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_disabled")
 
