@@ -33,6 +33,8 @@ bench-vllm: build $(ENGINES)/ready ## Compare kvtier with vLLM's own offloading 
 BENCH_ENGINES = PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEVEL=ERROR DO_NOT_TRACK=1 \
 	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests/support:$(ENGINES)/lmcache:$(MOONCAKE) \
 	$(ENGINE_PYTHON)
+BENCH_SGLANG = OMP_NUM_THREADS=1 GOMAXPROCS=1 \
+	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests/support:$(ENGINES)/sglang $(ENGINE_PYTHON)
 
 bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about two hours)
 	$(BENCH_ENGINES) -m cluster --json $(RESULTS)/cluster.json $(BENCHFLAGS)
@@ -43,7 +45,8 @@ bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes
 bench-load: build $(ENGINES)/ready $(PLOTS)/ready ## Plot the time to first token against load, with simulated GPUs, disks and links (20 minutes)
 	$(GO) run ./internal/check/failpoint/overlay -throttled bin/throttled
 	$(GO) build -ldflags '$(LDFLAGS)' -overlay bin/throttled/overlay.json -o bin/throttled/ ./cmd/kvtier
-	$(BENCH_ENGINES) -m load --json $(RESULTS)/load.json $(BENCHFLAGS); status=$$?; \
+	$(BENCH_ENGINES) -m load --engine vllm --json $(RESULTS)/load.json $(BENCHFLAGS); status=$$?; \
+		$(BENCH_SGLANG) -m load --engine sglang --json $(RESULTS)/load.json $(BENCHFLAGS) || status=$$?; \
 		PYTHONPATH=bench/scripts $(PLOTS)/bin/python -m load.plots $(RESULTS)/load.json && exit $$status
 
 bench-sglang: build $(ENGINES)/ready ## Compare SGLang's prefill with kvtier and with HiCache (about half an hour)

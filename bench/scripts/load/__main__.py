@@ -3,7 +3,7 @@
     make bench-load
     make bench-load BENCHFLAGS="mixed-0.9 'slow-*' agents-60/kvtier-disk"
 
-A case is named SCENARIO/SYSTEM, and a scenario alone selects all its systems. The default is the burst and a short
+A case is named SCENARIO/SYSTEM, and a scenario alone selects all its systems. The default is the bursts and a short
 sweep of agents, who replay agent_trace.jsonl.gz in KVTIER_TRACES, or else the generated agent workload.
 Each run replaces that of the same case in the result file. A run that the machine could not keep up with is left
 out, and makes the command fail. Commands that run at the same time need different result files.
@@ -31,7 +31,8 @@ from cluster import child
 from cluster.workload import read_trace
 
 from load import replay, workload
-from load.cases import CASES, DEFAULT_CASES, SCENARIOS, SYSTEMS, TINY, Agents
+from load.cases import CASES, DEFAULT_CASES, ENGINES, SCENARIOS, SYSTEMS, TINY, Agents
+from load.engines import import_engine
 
 MAX_LAG = 0.02  # the share of a run that the machine may have lost
 START_INTERVAL = 5  # seconds between runs, because filling the caches takes a whole core
@@ -118,6 +119,7 @@ def main() -> None:
     epilog = "\n  ".join(["scenarios:", *SCENARIOS]) + "\n  ".join(["\nsystems:", *SYSTEMS])
     parser = argparse.ArgumentParser(description=__doc__, epilog=epilog, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("patterns", nargs="*", default=DEFAULT_CASES, help="cases to run, with wildcards")
+    parser.add_argument("--engine", choices=ENGINES, required=True, help="skip the other's cases; make runs both")
     parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary, beside kvtier-bench")
     parser.add_argument("--throttled", default="bin/throttled/kvtier", help="path of the build that the nodes run")
     parser.add_argument("--json", type=Path, default=Path("bin/results/load.json"), help="file for the results")
@@ -133,6 +135,10 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the runs' files leave /dev/shm
     sys.stdout.reconfigure(line_buffering=True)
     cases = list(dict.fromkeys(case for pattern in args.patterns for case in select(pattern)))
+    cases = [case for case in cases if CASES[case].engine == args.engine]
+    if cases:
+        import_engine(args.engine)  # once, instead of in every run
+
     has_agents = any(isinstance(CASES[case], Agents) for case in cases)
     with contextlib.closing(Recorder(args, has_agents)) as recorder:
         recorder.run(cases)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+ENGINES = ("vllm", "sglang")
 SYSTEMS = {
     "none": "No cache",
     "offloading": "vLLM's offloading",
@@ -23,6 +24,7 @@ PAGE_BYTES = BLOCK_BYTES // RANKS
 SHORT, MEDIUM, LONG = 16, 64, 256  # the blocks of hits with 8k, 32k and 128k tokens
 
 ENGINE_BLOCKS = 10 * LONG + 120  # ten long prompts, with their windows and suffixes
+ENGINE_STAGING_BYTES = 32 * BLOCK_BYTES  # two steps
 RAM_BYTES = 1 << 40
 DISK_BYTES = 30 * 10**12
 
@@ -42,6 +44,7 @@ LATENCY_LIMITS = (5.0, 10.0)
 class Scenario:
     """The servers of a run."""
 
+    engine: str = "vllm"  # a run can have only one SGLang engine, and no agents with it
     servers: int = 1
     engine_servers: tuple[int, ...] = (0,)  # each engine's server
     is_hybrid: bool = True  # the model also has a sliding window, so that an incomplete load is useless
@@ -108,6 +111,12 @@ HITS = {
     "hung-peer-disk": replace(_FROM_PEER, hits=3, fault="hung-disk"),
     "frozen-peer": replace(_FROM_PEER, hits=1, is_on_disk=False, fault="frozen-node"),
 }
+HITS |= {
+    "sglang-burst": replace(HITS["burst"], engine="sglang"),
+    "sglang-burst-24": Burst(engine="sglang", hits=24),
+    "sglang-slow-1": replace(HITS["slow-1-one-engine"], engine="sglang"),
+    "sglang-slow-1-burst": Burst(engine="sglang", read_rate=1 * GB),
+}
 AGENTS = {f"agents-{count}": Agents(agents=count) for count in range(12, 241, 12)}
 
 # These only show that the benchmark runs.
@@ -115,6 +124,7 @@ TINY = {
     "tiny-agents": Agents(agents=24, lead_in=0, seconds=10),
     "tiny-stream": replace(HITS["peer-overloaded"], engine_servers=(0, 1), lengths=(SHORT,), seconds=1),
     "tiny-faults": replace(HITS["hostile-disk"], hits=1, blocks=MEDIUM, has_straggler=True, fault="hung-disk"),
+    "tiny-sglang": replace(HITS["sglang-burst"], hits=2, blocks=MEDIUM),
 }
 
 # A case is named SCENARIO/SYSTEM.
@@ -132,4 +142,5 @@ _SWEEP = {
     "offloading": (48, 96, 108, 120, 144, 168),
     "none": (24, 48, 60, 72),
 }
-DEFAULT_CASES = [f"agents-{count}/{system}" for system, counts in _SWEEP.items() for count in counts] + ["burst/*"]
+DEFAULT_CASES = [f"agents-{count}/{system}" for system, counts in _SWEEP.items() for count in counts]
+DEFAULT_CASES += ["burst/*", "sglang-burst/*"]

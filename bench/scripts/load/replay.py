@@ -24,12 +24,13 @@ from typing import Any
 
 from load import clock, systems
 from load.cases import BLOCK_TOKENS, MEDIUM, Agents, Scenario
-from load.engine import TOLERATED_DELAY, Engine
+from load.engines import Engine, import_engine
+from load.gpus import TOLERATED_DELAY
 from load.workload import Client, Turn
 
 STALL_SECONDS = 900
 
-# vLLM steps every millisecond while its requests wait for a connector. To save CPU time, the interval doubles here.
+# An engine steps at least every millisecond while its requests wait. To save CPU time, the interval doubles here.
 MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.005, 0.05
 
 
@@ -47,7 +48,7 @@ def _serve(engine: Engine, clients: list[Client], last_arrival: float) -> list[_
     """Run an engine's clients, and return their calls once each has its first token."""
     start = clock.now()
     due: list[_Call] = []
-    running: dict[Any, _Call] = {}  # by vLLM's request
+    running: dict[Any, _Call] = {}  # by the engine's request
     answered: list[_Call] = []
 
     def plan_next(turns: list[Turn], now: float) -> None:
@@ -59,7 +60,7 @@ def _serve(engine: Engine, clients: list[Client], last_arrival: float) -> list[_
 
     now, computed_at, poll = 0.0, 0.0, MIN_POLL_SECONDS
     while due or any(call.ttft is None or now < last_arrival for call in running.values()):
-        if not engine.scheduler.has_requests():
+        if not engine.has_requests():
             clock.sleep_until(start + due[0].arrival)
         while due and start + due[0].arrival <= clock.now():
             call = heapq.heappop(due)
@@ -77,10 +78,10 @@ def _serve(engine: Engine, clients: list[Client], last_arrival: float) -> list[_
 
         computed_at, poll = now, MIN_POLL_SECONDS
         for request, call in list(running.items()):
-            if call.ttft is None and request.num_output_tokens:
+            if call.ttft is None and engine.has_first_token(request):
                 call.ttft = now - call.arrival
                 answered.append(call)
-            if request.is_finished():
+            if engine.is_finished(request):
                 del running[request]
                 engine.forget(request)
                 plan_next(call.later_turns, now)
@@ -139,7 +140,7 @@ def _summarize(calls: list[_Call], lead_in: float) -> dict[str, float]:
 def run(name: str, scenario: Scenario, clients: list[Client], binary: str, directory: Path) -> dict[str, Any]:
     """Run the clients against a system, and return the times in seconds and the counts, which include the lead-in.
 
-    Call it once per process, as it patches vLLM and the connector.
+    Call it once per process, as it patches the engine and the connector.
     """
     in_real_time = name.startswith("kvtier")
     if in_real_time:
@@ -151,7 +152,8 @@ def run(name: str, scenario: Scenario, clients: list[Client], binary: str, direc
     has_agents = isinstance(scenario, Agents)
     lead_in, last_arrival = (scenario.lead_in, scenario.lead_in + scenario.seconds) if has_agents else (0, math.inf)
     with contextlib.closing(systems.start(name, scenario, binary, directory)) as system:
-        engines = [Engine(scenario, directory, system.connector(server)) for server in scenario.engine_servers]
+        engine_class = import_engine(scenario.engine)
+        engines = [engine_class(scenario, directory, system.connector(server)) for server in scenario.engine_servers]
         for engine in engines:
             system.attach(engine)
 

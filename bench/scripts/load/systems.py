@@ -10,31 +10,22 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from cluster.nodes import Cluster, total
 from demo import WAIT_SECONDS, wait_for_blocks, wait_until
-from engine_vllm_child import transfer_config
-from vllm import SamplingParams
-from vllm.distributed.kv_transfer.kv_connector.v1 import simple_cpu_offload_connector
-from vllm.v1.request import Request
 
 import kvtier
 from kvtier import types
-from kvtier._integration import blocks
-from kvtier.vllm import worker
-from kvtier.vllm.saves import RequestSaveState
 from load import cases, clock
 from load.cases import BLOCK_BYTES, BLOCK_TOKENS, Scenario
-from load.engine import Bus, Engine
+from load.engines import Engine, import_engine
 from load.workload import Turn
 
 # Large pages need more staging than the 1% of RAM that a real node sets aside, so it comes on top.
 NODE_STAGING_BYTES = 66 << 30
 WRITER_STAGING_BYTES = 7 << 30  # Linux refuses a mapping that exceeds the machine's memory
-RANK_STAGING_BYTES = 32 * cases.PAGE_BYTES  # two steps
 
 FAULT_SECONDS = 0.5  # into the run
 RIVAL_READERS = 16
@@ -44,13 +35,13 @@ TOKENS = {"engines": "e" * 32, "rival": "r" * 32}  # by tenant
 
 
 class System:
-    """No cache but vLLM's own, in the GPUs' memory."""
+    """No cache but the engine's own, in the GPUs' memory."""
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
 
     def connector(self, server: int) -> dict[str, Any] | None:
-        """Return the KVTransferConfig fields for an engine on a server."""
+        """Return what configures the cache in an engine on a server."""
         return None
 
     def attach(self, engine: Engine) -> None:
@@ -78,48 +69,15 @@ class System:
         pass
 
 
-@dataclass
-class _CopyEvent:
-    """Stands in for the CUDA event after a copy."""
-
-    end: float
-
-    def query(self) -> bool:
-        return clock.now() >= self.end
-
-    def synchronize(self) -> None:
-        clock.sleep_until(self.end)
-
-
-class _OffloadingWorker(simple_cpu_offload_connector.SimpleCPUOffloadWorker):
-    """SimpleCPU's worker, with copies that only take time."""
-
-    is_timed = False
-
-    def register_kv_caches(self, kv_caches: Any) -> None:
-        self._to_gpu, self._from_gpu = Bus(), Bus()
-
-    def _copy(self, bus: Bus, pages: int) -> _CopyEvent:
-        return _CopyEvent(bus.enqueue(pages) if self.is_timed else clock.now())
-
-    def start_load_kv(self) -> None:
-        step = self._connector_metadata
-        if step.load_cpu_blocks:
-            self._load_events.append((step.load_event, self._copy(self._to_gpu, len(step.load_cpu_blocks))))
-
-    def wait_for_save(self) -> None:
-        step = self._connector_metadata
-        if step.store_gpu_blocks:
-            self._store_events.append((step.store_event, self._copy(self._from_gpu, len(step.store_gpu_blocks))))
-
-
 class Offloading(System):
     """vLLM's SimpleCPUOffloadConnector, with all of a server's RAM. If lazy, it saves only what the GPUs evict."""
 
     def __init__(self, scenario: Scenario, is_lazy: bool) -> None:
+        from load import offloading  # SGLang's runs must not import vLLM
+
         super().__init__(scenario)
         self._is_lazy = is_lazy
-        simple_cpu_offload_connector.SimpleCPUOffloadWorker = _OffloadingWorker
+        self._worker = offloading.install()
 
     def connector(self, server: int) -> dict[str, Any]:
         return {
@@ -129,24 +87,7 @@ class Offloading(System):
         }
 
     def throttle(self) -> None:
-        _OffloadingWorker.is_timed = True
-
-
-class _Copier(blocks.HostCopier):
-    """kvtier's copier, with copies that only take time."""
-
-    def __init__(self) -> None:
-        self._from_gpu = Bus()
-
-    def save(self, source: blocks.Blocks, ids: Any, addresses: Any) -> None:
-        clock.sleep_until(self._from_gpu.enqueue(len(ids)))
-
-    def load(self, target: blocks.Blocks, ids: Any, addresses: Any, on_device: bool = False) -> None:
-        # A rank has several copiers for loads, which share its bus.
-        clock.sleep_until(_buses_to_gpus.setdefault(id(target), Bus()).enqueue(len(ids)))
-
-
-_buses_to_gpus: dict[int, Bus] = {}
+        self._worker.is_timed = True
 
 
 class Kvtier(System):
@@ -154,8 +95,6 @@ class Kvtier(System):
 
     def __init__(self, scenario: Scenario, directory: Path, binary: str, has_disks: bool) -> None:
         super().__init__(scenario)
-        blocks.HostCopier = _Copier
-        worker.Worker._check_copies = lambda *_: None
 
         # The last two are what a node would choose on a server with many cores and such a link.
         flags = [f"--ram={cases.RAM_BYTES + NODE_STAGING_BYTES}B", f"--nvme={cases.DISK_BYTES if has_disks else 0}B"]
@@ -179,22 +118,15 @@ class Kvtier(System):
         return kvtier.Client(socket, token=token, staging_bytes=staging_bytes, **timeouts)
 
     def connector(self, server: int) -> dict[str, Any]:
-        # Pages have no contents to audit or to check.
-        settings = {"audit": "off", "check_nan": False, "load_mode": "copy", "staging_bytes": RANK_STAGING_BYTES}
-        config = transfer_config(str(self._cluster.nodes[server].socket), token=self._token, **settings)
-        for timeout in ("kvtier.stall_timeout", "kvtier.fetch_timeout"):
-            del config["kv_connector_extra_config"][timeout]  # the tests lengthen them
-        return config
+        socket = str(self._cluster.nodes[server].socket)
+        return import_engine(self.scenario.engine).kvtier_connector(socket, self._token)
 
     def attach(self, engine: Engine) -> None:
-        engine.wait_attached()
-        self._layout = engine.connector_scheduler.link.layout
+        self._layout = engine.wait_for_layout()
 
     def store(self, engine: Engine, server: int, turn: Turn) -> None:
         # An engine that computed the prompts in no time would mislead its connector, so a client writes them.
-        connector = engine.connector_scheduler
-        request = Request("", turn.prompt(), SamplingParams(), None, block_hasher=engine.core.request_block_hasher)
-        hashes = RequestSaveState(request, salt=connector._weights.salt(request)).hashes(0, len(turn.blocks))
+        hashes = engine.block_hashes(turn)
         if hashes:
             self._write(self._writers[server], hashes)
             self._latest_hashes = hashes
@@ -265,10 +197,8 @@ class Kvtier(System):
 
     def counts(self, engines: list[Engine]) -> Counter[str]:
         counts = super().counts(engines)
-        names = ("loads", "failed_loads", "declined_loads", "failed_fetches", "wait_seconds", "hit_tokens")
-        names += ("copied_bytes", "saved_bytes", "skipped_blocks")
         for engine in engines:
-            counts.update({name: engine.connector_scheduler.metrics.values.get(name, 0) for name in names})
+            counts.update(engine.kvtier_counts())
 
         windows = counts["loads"] if self.scenario.is_hybrid else 0
         counts["used_bytes"] = (counts["hit_tokens"] // BLOCK_TOKENS + windows) * BLOCK_BYTES

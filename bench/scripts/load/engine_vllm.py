@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import mmap
 import os
-import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -14,29 +14,18 @@ from unittest import mock
 import torch
 from cluster.engine import write_model
 from cluster.workload import MAX_PROMPT_TOKENS
+from engine_vllm_child import transfer_config
 from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker
+from vllm import SamplingParams
+from vllm.v1.request import Request
 
-from load import cases, clock
+from kvtier._integration import blocks
+from kvtier.types import Layout
+from kvtier.vllm.saves import RequestSaveState
+from kvtier.vllm.worker import Worker
+from load import cases, clock, gpus
 from load.cases import BLOCK_TOKENS, PAGE_BYTES, RANKS, Scenario
 from load.workload import MAX_REPLY_TOKENS, Turn
-
-# A simulated device has work for about this long, so it idles if the machine delays a thread by more.
-TOLERATED_DELAY = 0.02
-
-
-class Bus:
-    """One direction between RAM and one rank's GPUs. It runs one copy at a time."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._busy_until = 0.0
-
-    def enqueue(self, pages: int) -> float:
-        """Add a copy, and return the monotonic time at which it ends."""
-        with self._lock:
-            start = max(self._busy_until, clock.now())
-            self._busy_until = start + pages * PAGE_BYTES / (cases.COPY_RATE / RANKS)
-            return self._busy_until
 
 
 def _sparse_zeros(size: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -82,17 +71,19 @@ class _SleepingWorker(SimulatedWorker):
 
 
 class Engine(SimulatedEngine):
-    """An engine whose steps take as long as their tokens would on GPUs.
+    """Implements engines.Engine.
 
     Attributes:
-        is_timed: Whether they do. Otherwise they take no time, which is for filling the caches.
-        prefill_tokens: The prompt tokens that it has computed.
+        is_timed: Whether steps take time. They take none while the caches are being filled.
     """
 
     worker_class = _SleepingWorker
 
     def __init__(self, scenario: Scenario, directory: Path, connector: dict[str, Any] | None) -> None:
         """Start the engine. connector has the fields of vLLM's KVTransferConfig."""
+        blocks.HostCopier = partial(gpus.Copier, RANKS)
+        Worker._check_copies = lambda *_: None
+
         head_size = PAGE_BYTES // BLOCK_TOKENS // 8  # a key and a value, in float32
         max_tokens = MAX_PROMPT_TOKENS + MAX_REPLY_TOKENS
         options = {
@@ -119,24 +110,30 @@ class Engine(SimulatedEngine):
             worker.engine = self
 
     def submit(self, turn: Turn) -> Any:
-        """Add a request of the workload, and return vLLM's."""
         return self.add(turn.prompt(), math.ceil(turn.reply_tokens / cases.DECODE_STRIDE))
+
+    def has_requests(self) -> bool:
+        return self.scheduler.has_requests()
+
+    def has_first_token(self, request: Any) -> bool:
+        return request.num_output_tokens > 0
+
+    def is_finished(self, request: Any) -> bool:
+        return request.is_finished()
 
     def forget(self, request: Any) -> None:
         """Free the tokens of a finished request. Its name stays taken."""
         self.requests[request.request_id] = None
 
     def finish(self, turn: Turn) -> None:
-        """Run one request on an idle engine, and wait for its saves."""
         request = self.submit(turn)
         self.drain()
         self.forget(request)
 
     def try_step(self) -> bool:
-        """Run a step, and return whether it has computed anything."""
         # A thread always wakes up a little late. That must not add up over consecutive steps.
         now = clock.now()
-        is_consecutive = self._is_busy and now - self._step_ended < TOLERATED_DELAY
+        is_consecutive = self._is_busy and now - self._step_ended < gpus.TOLERATED_DELAY
         self._step_began = self._step_ended if is_consecutive else now
         _, has_computed = self.core.step_fn()
         self._is_busy = has_computed and self.scheduler.has_unfinished_requests()
@@ -154,9 +151,29 @@ class Engine(SimulatedEngine):
         prefill_tokens = step.total_num_scheduled_tokens - decodes
         self.prefill_tokens += prefill_tokens
 
-        # A small batch is limited by the GPUs' memory bandwidth, and a large one by their arithmetic.
-        passes = cases.DECODE_STRIDE if decodes else 1
-        seconds = max(passes / cases.DECODE_RATE, (prefill_tokens + passes * decodes) / cases.PREFILL_RATE)
         if self.is_timed:
-            self._step_ended = self._step_began + seconds
+            self._step_ended = self._step_began + gpus.step_seconds(prefill_tokens, decodes)
             clock.sleep_until(self._step_ended)
+
+    @staticmethod
+    def kvtier_connector(socket: str, token: str) -> dict[str, Any]:
+        # Pages have no contents to audit or to check.
+        settings = {"audit": "off", "check_nan": False, "load_mode": "copy"}
+        config = transfer_config(socket, token=token, staging_bytes=cases.ENGINE_STAGING_BYTES // RANKS, **settings)
+        for timeout in ("kvtier.stall_timeout", "kvtier.fetch_timeout"):
+            del config["kv_connector_extra_config"][timeout]  # the tests lengthen them
+        return config
+
+    def wait_for_layout(self) -> Layout:
+        self.wait_attached()
+        return self.connector_scheduler.link.layout
+
+    def block_hashes(self, turn: Turn) -> list[bytes]:
+        request = Request("", turn.prompt(), SamplingParams(), None, block_hasher=self.core.request_block_hasher)
+        salt = self.connector_scheduler._weights.salt(request)
+        return RequestSaveState(request, salt=salt).hashes(0, len(turn.blocks))
+
+    def kvtier_counts(self) -> dict[str, float]:
+        names = ("loads", "failed_loads", "declined_loads", "failed_fetches", "wait_seconds", "hit_tokens")
+        names += ("copied_bytes", "saved_bytes", "skipped_blocks")
+        return {name: self.connector_scheduler.metrics.values.get(name, 0) for name in names}
