@@ -129,7 +129,7 @@ type readPlan struct {
 
 	bytes    bytesBySource                // of all spans
 	rows     map[readSource][]int32       // in ascending order
-	minWaits map[readSource]time.Duration // what a peer expects for its disks, or a trial for a local one
+	minWaits map[readSource]time.Duration // what a peer expects for its disks
 }
 
 // readSpan is the reads of consecutive rows.
@@ -316,7 +316,7 @@ func (f *fetch) longestWaitLocked(
 		if from == objectStore {
 			latency, transfer := f.h.cfg.Store.Estimate(len(reads.rows[from]), bytes)
 			wait = latency + transfer
-		} else if rate := f.ns.tenant.loads.rates[from].bytesPerSecond(now); rate > 0 {
+		} else if rate := f.ns.tenant.loads.estimateRate(from, now); rate > 0 {
 			wait = timeToRead(bytes, rate)
 		}
 

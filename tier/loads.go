@@ -40,7 +40,8 @@ type loadTable struct {
 	ended      map[uint64]bool
 	endedOrder container.FIFO[uint64] // the keys of ended, oldest first
 
-	rates map[readSource]*readRate
+	rates  map[readSource]*readRate
+	trials map[readSource]failedTrial // at most one for each disk
 }
 
 // admittedLoad is a load whose bytes count towards the forecasts of those that are due later.
@@ -61,6 +62,7 @@ func newLoadTable() loadTable {
 		readers:  map[*fetch]context.CancelFunc{},
 		ended:    map[uint64]bool{},
 		rates:    map[readSource]*readRate{},
+		trials:   map[readSource]failedTrial{},
 	}
 }
 

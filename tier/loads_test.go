@@ -240,6 +240,30 @@ func TestFirstLargeHitTriesTheDisk(t *testing.T) {
 	})
 }
 
+func TestFailedTrialDecidesTheRestOfABurst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const hits, bytes = 3, hitBlocks * 2 * mib
+		disk := newFakeDisk(2 * hits * bytes)
+		cache := openCache(t, singlePartNamespace(2*mib), 2*bytes, tier.Config{}, disk)
+		for id := 1; id <= hits; id++ {
+			cache.putAndDemote(promptHashes(id, hitBlocks))
+		}
+
+		limitReads(disk, bytes/16)
+		for id := 1; id < hits; id++ {
+			if got := cache.admit(id, dueIn(id, 0), 2*time.Second); !got.Declined {
+				t.Errorf("hit %d: got %+v, want it declined", id, got)
+			}
+		}
+
+		limitReads(disk, bytes)
+		time.Sleep(10 * time.Second)
+		if got := cache.admit(hits, dueIn(hits, 0), 2*time.Second); got.Declined {
+			t.Errorf("after the disk's recovery: got %+v", got)
+		}
+	})
+}
+
 func TestGrantForcesALoadAfterARestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ns, disk := singlePartNamespace(256*kib), tiertest.NewMap(64*mib)

@@ -125,7 +125,7 @@ func (f *fetch) remeasureLocked(from readSource, rows []int32, bytesPerRow int64
 	rate := f.ns.tenant.loads.rates[from]
 	estimate := rate.bytesPerSecond(now)
 	if estimate == 0 {
-		return // the wait is one of readPlan.minWaits
+		return // the wait is a peer's forecast, or that of a failedTrial
 	}
 	isBusy := now.Sub(rate.sampledAt) < rateLifetime && rate.seconds >= readRateWindow.Seconds()/2
 	if isBusy || now.Sub(rate.remeasuredAt) < rateLifetime {
@@ -150,8 +150,26 @@ func (f *fetch) remeasureLocked(from readSource, rows []int32, bytesPerRow int64
 	})
 }
 
-// tryDisksLocked reads the beginning of a large hit if its disks are idle and have no rate, and notes their wait in
-// reads if they fall behind. A load is never revised, so the first one from a slow disk could otherwise take many times
+// failedTrial stands in for a disk's readRate, which a trial of a slow disk is too short to establish. The disk is
+// still busy with that trial when the other hits of a burst are decided, so they cannot run their own.
+type failedTrial struct {
+	bytesPerSecond float64
+	expires        time.Time
+}
+
+// estimateRate returns the tenant's throughput from a source, or 0 if it is unknown.
+func (t *loadTable) estimateRate(from readSource, now time.Time) float64 {
+	if rate := t.rates[from].bytesPerSecond(now); rate > 0 {
+		return rate
+	}
+	if trial := t.trials[from]; now.Before(trial.expires) {
+		return trial.bytesPerSecond
+	}
+	return 0
+}
+
+// tryDisksLocked reads the beginning of a large hit if its disks are idle and have no rate, and records a failedTrial
+// if they fall behind. A load is never revised, so the first one from a slow disk could otherwise take many times
 // as long as its prefill. Fast disks lose no time, since the load needs those pages anyway. It releases the lock.
 func (f *fetch) tryDisksLocked(ctx context.Context, reads *readPlan, maxWait time.Duration) {
 	var disks []readSource
@@ -161,7 +179,7 @@ func (f *fetch) tryDisksLocked(ctx context.Context, reads *readPlan, maxWait tim
 		if reads.bytes[from] == 0 {
 			continue
 		}
-		if l.busy() || f.ns.tenant.loads.rates[from].bytesPerSecond(time.Now()) > 0 {
+		if l.busy() || f.ns.tenant.loads.estimateRate(from, time.Now()) > 0 {
 			return
 		}
 		disks = append(disks, from)
@@ -190,9 +208,11 @@ func (f *fetch) tryDisksLocked(ctx context.Context, reads *readPlan, maxWait tim
 
 	// Count a page that has almost arrived. A disk without a running read has not caused the delay.
 	delivered := f.h.metrics.LoadedBytes - loadedBefore + int64(slices.Max(f.ns.pageBytes))
+	totalRate := trialMargin * float64(delivered) / trialTime.Seconds()
 	for _, from := range disks {
 		if from.disk.busy() {
-			reads.minWaits[from] = timeToRead(hitBytes, trialMargin*float64(delivered)/trialTime.Seconds())
+			rate := totalRate * float64(reads.bytes[from]) / float64(hitBytes)
+			f.ns.tenant.loads.trials[from] = failedTrial{bytesPerSecond: rate, expires: time.Now().Add(rateLifetime)}
 		}
 	}
 }
