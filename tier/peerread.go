@@ -133,8 +133,8 @@ func (r *PeerReader) SetAwaited(due time.Time) {
 	r.flow.keepsTurnsFrom = time.Now().Add(maxPeerYield)
 }
 
-// WasContended reports whether the reads have shared a queue of loads with other nodes. Their time then says
-// nothing about this node's speed.
+// WasContended reports whether the reads have shared a queue of loads with other nodes, or were for a load on a
+// saturated disk. Their time then says nothing about this node's health.
 func (r *PeerReader) WasContended() bool { return r.flow.wasContended.Load() }
 
 // Layout returns the pages' layout, which the caller must not modify.

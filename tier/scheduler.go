@@ -495,6 +495,11 @@ func (b *transferBatch) countDiskRead(end time.Time) {
 	for _, t := range b.transfers {
 		t.countAsRead(from)
 	}
+
+	// A load that saturates a disk is no fault of this node, even if all of the queue is for one peer.
+	if !q.flow.load.Due.IsZero() && q.lane.meter.rate(end) > 0 {
+		q.flow.wasContended.Store(true)
+	}
 }
 
 // callDriver moves the pages of one batch and returns an error for each. disk is the driver for a

@@ -104,6 +104,33 @@ func TestLoadFromABusyPeer(t *testing.T) {
 	})
 }
 
+// A peer's busy disks are far slower than another peer's RAM, even if only one node reads from them.
+func TestOneReadersQueueDoesNotDegradeAPeer(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, withRoomForHits, func(t *testing.T, tc *testCluster) {
+		const hits, window = 8, 256
+		reader, holder, idle := tc.Nodes[0], tc.Nodes[1], tc.Nodes[2]
+		idle.put(tc.NamespaceID, chain(100, 0, window), 0, paging.PartsOf(0))
+		holder.storeHitsOnSlowDisk(hits)
+
+		var loads sync.WaitGroup
+		defer loads.Wait()
+		for id := 1; id <= hits; id++ {
+			req := reader.hit(id, time.Duration(id)*time.Second)
+			loads.Go(func() {
+				for first := 0; first < hitBlocks; first += window {
+					req.Hashes, req.FirstBlock = chain(id, first, window), first
+					reader.mustLoad(req)
+				}
+			})
+		}
+		for range hits {
+			reader.fetchFromPeers(chain(100, 0, window))
+			time.Sleep(hitTime)
+		}
+	})
+}
+
 func TestSlowLinkDeclinesLoadsUntilItRecovers(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, withRoomForHits, func(t *testing.T, tc *testCluster) {

@@ -28,7 +28,7 @@ type Pages interface {
 	// Release returns the data of the n oldest pages that Load has delivered without an error. Load
 	// may wait for this before it reads more.
 	Release(n int)
-	// WasContended reports whether the pages have waited behind those of other nodes. It must not block.
+	// WasContended reports whether the pages have waited in the queue of a busy disk. It must not block.
 	WasContended() bool
 	// Close ends the loads and unpins the pages. It is called exactly once, after all other calls.
 	Close()
