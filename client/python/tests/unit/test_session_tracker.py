@@ -147,14 +147,8 @@ def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
     engine.wait_for_blocks("talk", 12)
     assert {block_priorities(node)[block_hash.hex()] for block_hash in hashes[:12]} == {70}
 
-    # Move the blocks to disk. The second turn must prefetch them.
     eventually("the tracker to drop the session", lambda: not engine.tracker._sessions_in_use)
-    engine.client.demote(engine.ns, hashes[:12])
-    on_disk = lambda: set(engine.client.lookup(engine.ns, hashes[:12]).tiers) == {kvtier.Tier.NVME}  # noqa: E731
-    eventually("pages on disk", on_disk)
     second = engine.request(SessionParams("talk", RETENTION), hashes[:20], saved=0)
-    in_ram = lambda: set(engine.client.lookup(engine.ns, hashes[:12]).tiers) == {kvtier.Tier.RAM}  # noqa: E731
-    eventually("the second request to prefetch its prompt", in_ram)
     engine.save(second, hashes[12:20], 12)  # leaves a gap, so it is ignored
     assert engine.blocks("talk") == 12
 

@@ -1,9 +1,8 @@
 """Maintains the sessions named by engine requests, without blocking the engine.
 
 A request carries parameters such as {"session": "chat-42", "priority": 50, "ttl": 3600}. When it
-arrives, its session is opened and its prompt is prefetched. Each block is appended once saved. All
-calls to the node run on background threads, and appends queue up during a migration or a loss of
-quorum.
+arrives, its session is opened. Each block is appended once saved. All calls to the node run on
+background threads, and appends queue up during a migration or a loss of quorum.
 
 A session is a named chain of block hashes, typically a conversation, that one node owns. The
 request field "migrate_here" (default true) allows migrating the session to the engine's own node.
@@ -40,7 +39,6 @@ log = logging.getLogger("kvtier")
 
 MAX_SESSIONS = 1024  # each needs a thread; further requests are served without a session
 _THREADS = 8  # for opening and appending
-_PREFETCHERS = 2
 _MIGRATORS = 4  # matches the node's limit on concurrent migrations
 _MIGRATION_TIMEOUT = 60.0  # on timeout the migration continues, and the next block retries
 _FLUSH_TIMEOUT = 2.0  # for queued appends after a session's last request
@@ -202,15 +200,13 @@ class SessionTracker:
     on background threads and may raise.
     """
 
-    def __init__(self, client: Client, namespace: Callable[[], Namespace], prefetches: bool = True) -> None:
-        self._prefetches = prefetches
+    def __init__(self, client: Client, namespace: Callable[[], Namespace]) -> None:
         self._client = client
         self._namespace = namespace
         self.lock = threading.Lock()
         self._sessions_in_use: dict[str, _TrackedSession] = {}
         self._owner_clients: dict[str, Client] = {}
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="kvtier-sessions")
-        self._prefetchers = ThreadPoolExecutor(_PREFETCHERS, thread_name_prefix="kvtier-prefetch")
         self._migrators = ThreadPoolExecutor(_MIGRATORS, thread_name_prefix="kvtier-migrate")
         self._closed = False
         self._logged_errors: set[str] = set()
@@ -232,18 +228,8 @@ class SessionTracker:
             retention = params.retention or tracked.params.retention
             tracked.params = replace(tracked.params, retention=retention, mirror=tracked.params.mirror or params.mirror)
             tracked.active_requests += 1
-            if self._prefetches and params.session and hashes:
-                self._prefetchers.submit(self._prefetch, params, list(hashes[:MAX_CALL_BLOCKS]))
         self.schedule(tracked)
         return SessionRequest(self, tracked)
-
-    def _prefetch(self, params: SessionParams, hashes: list[bytes]) -> None:
-        try:
-            ns = self._namespace()
-            priority = params.retention.priority if params.retention is not None else 0
-            self._client.prefetch(ns, hashes[: ns.layout.max_call_blocks], priority=priority)
-        except KvtierError as e:
-            log_failure("prefetch", e)
 
     def schedule(self, tracked: _TrackedSession) -> None:
         """Start a worker for the session unless one is running."""
@@ -506,7 +492,7 @@ class SessionTracker:
             self._closed = True
             live = list(self._sessions_in_use.values())
 
-        for threads in (self._threads, self._prefetchers, self._migrators):
+        for threads in (self._threads, self._migrators):
             threads.shutdown(wait=False, cancel_futures=True)
         deadline = time.monotonic() + _FLUSH_TIMEOUT
         for tracked in live:

@@ -293,7 +293,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         # Otherwise it crashes when slow saves have locked them all.
         self.publishes_inserted_kv = "mamba" in map(str, pools.names)
         self._transfers = Transfers(link, pools, _among_workers(pinning, server_args, pools))
-        self._sessions = SessionTracker(self._client, link.namespace, prefetches=False) if pools.rank == 0 else None
+        self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None
         self._request_params: weakref.WeakKeyDictionary[Any, SessionParams | None] = weakref.WeakKeyDictionary()
         self._purges = PurgeFence(self._client)
         self._saves = Saves(

@@ -99,6 +99,25 @@ def test_declined_hit_is_not_read(
     assert not rig.open_loads
 
 
+def test_session_is_prefetched_only_by_its_admitted_load(
+    rig: Rig, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = start_with_hits(rig, start_session_node(nodes, nvme="256MiB"), 2, max_num_seqs=1)
+    prefetches = record(monkeypatch, "prefetch")
+
+    def queued_hit(index: int, forecast: float) -> int | None:
+        rig.forecast = lambda: forecast
+        engine.send(text(5), 20)
+        return engine.hits(engine.send(PROMPTS[index], params={"kvtier": {"session": f"chat-{index}"}}))[0]
+
+    assert queued_hit(0, forecast=math.inf) == 0
+    assert prefetches == []
+
+    assert queued_hit(1, forecast=0) == HIT
+    assert prefetches
+    assert all(call.get("load") for call in prefetches)
+
+
 def test_hit_in_ram_needs_no_decision(rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = rig.start(node, settings=SETTINGS, max_num_seqs=1)
     engine.store(*PROMPTS[:3])
