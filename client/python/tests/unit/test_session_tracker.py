@@ -360,7 +360,7 @@ def test_migration_during_request_with_mtls(
             lambda first_engine=first_engine: not first_engine.tracker._sessions_in_use,
         )
         second_engine.wait_for_blocks(session, want_blocks)
-    assert "to which session wrong-name has moved" in caplog.text
+    assert "to which session 'wrong-name' has moved" in caplog.text
 
 
 @pytest.mark.e2e
