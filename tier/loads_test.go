@@ -257,7 +257,7 @@ func TestFailedTrialDecidesTheRestOfABurst(t *testing.T) {
 		}
 
 		limitReads(disk, bytes)
-		time.Sleep(10 * time.Second)
+		time.Sleep(2 * time.Minute) // the trial's reads are samples of the rate too
 		if got := cache.admit(hits, dueIn(hits, 0), 2*time.Second); got.Declined {
 			t.Errorf("after the disk's recovery: got %+v", got)
 		}
