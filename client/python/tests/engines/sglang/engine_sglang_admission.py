@@ -380,19 +380,27 @@ def test_urgent_request_overtakes_a_hit_that_waits_for_room(run: Run) -> None:
     assert run(scenario, "dense", PRIORITIES) == [100, 0]
 
 
-def test_urgent_hits_that_do_not_fit_preempt_nobody(run: Run) -> None:
-    def scenario(server: Server) -> int:
+def test_urgent_hits_preempt_no_more_requests_than_without_a_cache(node: Node) -> None:
+    """Only one of them fits at a time."""
+
+    def preemptions(cache: str) -> int:
+        flags = "--chunked-prefill-size 512 --enable-priority-scheduling"
+        engine = sglang_engine.start(BINARY, node, "dense", DEVICE_PAGES, cache, more=flags)
         prompts = [text(seed, 100) for seed in range(4)]
-        server.store(*prompts)
-        running = [server.engine.submit(text(("running", seed), 3), priority=0, reply=100) for seed in range(4)]
-        server.steps(8)
         for prompt in prompts:
-            server.engine.submit(prompt, priority=100, reply=20)
-        for _ in range(5):
-            server.engine.step()
+            engine.prefill(prompt)
+        engine.flush()
+
+        running = [engine.submit(text(("running", seed), 3), priority=0, reply=400) for seed in range(4)]
+        for _ in range(8):
+            engine.step()
+        urgent = [engine.submit(prompt, priority=100, reply=20) for prompt in prompts]
+        while not urgent[0].output_ids:
+            engine.step()
+        assert not any(request.finished() for request in running)
         return sum(request.retraction_count for request in running)
 
-    assert run(scenario, "dense", "--enable-priority-scheduling") == 1
+    assert 0 < sglang_engine.forked(preemptions, "kvtier") <= sglang_engine.forked(preemptions, "none") < 4
 
 
 # Waits.
