@@ -59,6 +59,7 @@ class _Waiting:
     request: Any
     state: _State = _State.DUE
     was_queued: bool = False  # a prefill engine's request first waits elsewhere, for its decode engine
+    fits: bool = False  # as of the latest step that has reached it
     loads: int = 0
     # The prefix that SGLang should have once the request is DONE: its latest match, or the end of a hit since.
     expected_tokens: int = 0
@@ -193,21 +194,26 @@ class Admission:
         running = self._running()
         free_places = self._scheduler.get_admission_cap() - len(running)
         with contextlib.ExitStack() as locks:
-            head, has_looked_up = self._walk(cache, queue, running, free_places, locks)
+            head, due = self._walk(cache, queue, running, free_places, locks)
+            self._look_up(cache, due, _State.LOADING)  # the locks keep these loads from evicting the other prefixes
 
-            # The presence index answers most lookups at once. Polling again saves them a step, and the locks keep
-            # their loads from evicting the other prefixes.
-            if has_looked_up:
-                cache.linker.check_prefetch_events()
-                self._update(cache)
+        # They may have evicted that of a request that does not fit.
+        for waiting in head:
+            if due and not waiting.is_in_flight and not waiting.fits:
+                _match_prefix(waiting.request, cache)
+
+        # SGLang locks a request's prefix during its lookup. A probe would thus take room that a load is counting on.
+        all_have_slots = all(state.lookup_future is None for state in cache.linker.prefetches.values())
+        if all_have_slots:
+            self._look_up(cache, [waiting for waiting in head if waiting.state is _State.DUE], _State.PROBING)
 
         ready = []
         first_loading: _Waiting | None = None
         for position, waiting in enumerate(head):
-            if waiting.state in (_State.PROBING, _State.AWAITING_ROOM):
+            if waiting.state in (_State.DUE, _State.PROBING, _State.AWAITING_ROOM):
                 break
 
-            # A load that has ended in the second poll may have failed. The next step's match shows that.
+            # A request that seems to lack pages after those polls waits for the next step's match.
             if waiting.state is _State.LOADING or waiting.request.prefix_len < waiting.expected_tokens:
                 first_loading = first_loading or waiting
                 continue
@@ -222,8 +228,8 @@ class Admission:
 
     def _walk(
         self, cache: Any, queue: list[_Waiting], running: list[Any], free_places: int, locks: contextlib.ExitStack
-    ) -> tuple[list[_Waiting], bool]:
-        """Match the head of the queue, and start its lookups. Returns that head, and whether any lookup has begun."""
+    ) -> tuple[list[_Waiting], list[_Waiting]]:
+        """Match the head of the queue. Returns that head, and its requests that may load now."""
         room = _Room(self._scheduler, cache, running)
         copied_tokens = sum(waiting.copied_tokens for waiting in queue if waiting.state is _State.LOADING)
 
@@ -232,7 +238,7 @@ class Admission:
         is_idle = not (running or has_transfers or self._scheduler.disagg_prefill_transfer_queue)
 
         head: list[_Waiting] = []
-        has_looked_up = False
+        due: list[_Waiting] = []
         lookahead = _LOOKAHEAD
         fits = True  # once a request does not fit, no later one may take the room that it waits for
         for waiting in queue:
@@ -244,16 +250,15 @@ class Admission:
             missing_tokens = _match(waiting, cache)
             if fits:
                 fits = room.take(waiting.request, locks, must_fit=is_idle and not head)
+            waiting.fits = fits
             may_load = fits and self._may_copy(copied_tokens, missing_tokens)
             if waiting.state is _State.AWAITING_ROOM and not may_load:
                 break
 
-            if missing_tokens:
-                waiting.state = _State.LOADING if may_load else _State.PROBING
-                waiting.copied_tokens = missing_tokens if may_load else 0
-                copied_tokens += waiting.copied_tokens
-                self._look_up(cache, waiting.request)
-                has_looked_up = True
+            if missing_tokens and may_load:
+                waiting.copied_tokens = missing_tokens
+                copied_tokens += missing_tokens
+                due.append(waiting)
             head.append(waiting)
 
             free_places -= 1
@@ -261,7 +266,7 @@ class Admission:
                 lookahead -= 1
             if not lookahead:
                 break
-        return head, has_looked_up
+        return head, due
 
     def _may_copy(self, copied_tokens: int, more_tokens: int) -> bool:
         """Return whether another load may join those that copy from the node's RAM. One may have any size."""
@@ -269,12 +274,21 @@ class Admission:
             return True
         return bool(copied_tokens + more_tokens <= _EXCLUSIVE_LOAD_SHARE * self._scheduler.max_total_num_tokens)
 
-    def _look_up(self, cache: Any, request: Any) -> None:
+    def _look_up(self, cache: Any, requests: list[_Waiting], state: _State) -> None:
+        if not requests:
+            return
+
         self.is_looking_up = True
         try:
-            cache.linker.prefetch(request)
+            for waiting in requests:
+                waiting.state = state
+                cache.linker.prefetch(waiting.request)
         finally:
             self.is_looking_up = False
+
+        # The presence index answers most lookups at once, so polling again saves them a step.
+        cache.linker.check_prefetch_events()
+        self._update(cache)
 
     def _running(self) -> list[Any]:
         """Return the requests that have started. SGLang has yet to merge the last prefill into its running batch."""
@@ -286,19 +300,24 @@ class Admission:
 
 def _match(waiting: _Waiting, cache: Any) -> int:
     """Match a request against SGLang's tree. Returns how many tokens to look up, or 0 if the request is now DONE."""
-    from sglang.srt.mem_cache.common import match_kv_cache  # late, so that the startup check reports its absence
-
     request = waiting.request
     limit = max_hit_tokens(request, cache)
+    _match_prefix(request, cache)
+
+    if waiting.state is _State.DONE and request.prefix_len < waiting.expected_tokens:
+        waiting.state = _State.DUE
+    if waiting.loads >= _MAX_LOADS or request.prefix_len >= limit:
+        waiting.state = _State.DONE
+    waiting.expected_tokens = request.prefix_len
+    return 0 if waiting.state is _State.DONE else int(limit - request.prefix_len)
+
+
+def _match_prefix(request: Any, cache: Any) -> None:
+    """Update a request's prefix_len and last_node."""
+    from sglang.srt.mem_cache.common import match_kv_cache  # late, so that the startup check reports its absence
+
     tokens = request.full_untruncated_fill_ids
     match_kv_cache(request, cache, tokens, max_prefix_len=request._compute_max_prefix_len(len(tokens)))
-
-    is_due = waiting.state is not _State.DONE or request.prefix_len < waiting.expected_tokens
-    waiting.expected_tokens = request.prefix_len
-    if is_due and waiting.loads < _MAX_LOADS and request.prefix_len < limit:
-        return int(limit - request.prefix_len)
-    waiting.state = _State.DONE
-    return 0
 
 
 class _Room:

@@ -179,7 +179,8 @@ def test_burst_that_exceeds_the_engines_cache_hits(run: Run, model: str, exclusi
     assert run(scenario, model, ranks=2, exclusive=exclusive) == ([24] * 12, 12)
 
 
-def test_cached_prompts_behind_a_hit_do_not_take_its_room(run: Run) -> None:
+@pytest.mark.parametrize("new_pages", [0, 1], ids=["unchanged", "probed"])
+def test_cached_prompts_behind_a_hit_do_not_take_its_room(run: Run, new_pages: int) -> None:
     def scenario(server: Server) -> tuple[list[int], int]:
         prompts = [text(seed, 40) for seed in range(5)]
         for prompt in prompts:
@@ -187,7 +188,8 @@ def test_cached_prompts_behind_a_hit_do_not_take_its_room(run: Run) -> None:
         wrapper, rejected = server.engine.cache.linker, []
         cancel = wrapper._cancel_prefetch
         wrapper._cancel_prefetch = lambda handle, reason="": (reason or rejected.append(handle), cancel(handle, reason))
-        return server.resume(*map(server.engine.submit, prompts)), len(rejected)
+        requests = [server.engine.submit(prompt + text("new", new_pages)) for prompt in prompts]
+        return server.resume(*requests), len(rejected)
 
     assert run(scenario) == ([40] * 5, 0)
 

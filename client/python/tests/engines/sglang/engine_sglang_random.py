@@ -275,7 +275,7 @@ class Driver:
             self.drain()
 
         self.submit(self.text(100), reply=40)
-        requests = [self.submit(prompt, reply=3) for prompt in prompts]
+        requests = [self.submit(prompt + self.text(self.rng.choice((0, PAGE_TOKENS))), reply=3) for prompt in prompts]
         while self.live:
             self.step(self.scenario.lag)
         assert [request.cached_tokens // PAGE_TOKENS for request in requests] == [pages] * len(prompts)
