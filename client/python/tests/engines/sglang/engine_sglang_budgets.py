@@ -57,6 +57,12 @@ def engine_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     recording_cuda.take_counts()
 
 
+@pytest.fixture(autouse=True)
+def cuda_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    """SGLang runs its CPU platform here, but would record CUDA's events for pools on a GPU."""
+    monkeypatch.setattr(unified_cache_linker, "device_module", torch.cuda)
+
+
 def wait_until_registered(engine: Engine) -> None:
     """Have all of the node's memory registered. `hold` counts as a load."""
     linker = engine.ranks[0].linker
