@@ -317,9 +317,8 @@ func (l *lane) passTurn(i int) int {
 	// The ranks of a load have the same due time, and the one that has waited longest goes first.
 	earliest := q
 	for _, other := range l.waiting {
-		due := other.flow.load.Due
-		isEarlier := other.share == q.share && !due.IsZero() && due.Before(earliest.flow.load.Due)
-		if isEarlier && !other.waitsForBuffers() {
+		goesFirst := other.share == q.share && isEarlier(other.flow.load.Due, earliest.flow.load.Due)
+		if goesFirst && !other.waitsForBuffers() {
 			earliest = other
 		}
 	}

@@ -3,6 +3,7 @@ package tier
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -59,8 +60,8 @@ type RemotePage struct {
 	Part int
 	Dst  []byte // destination slot
 
-	IsCopy bool      // for a prefetch or a migration; the same in all pages of a call
-	Due    time.Time // of the page's load, or zero; likewise
+	IsCopy bool     // for a prefetch or a migration; the same in all pages of a call
+	Due    *DueTime // likewise; may be nil
 
 	// FromStore is set by FetchRemote, before it reports the page, if the object store has delivered it.
 	FromStore bool
@@ -69,6 +70,58 @@ type RemotePage struct {
 	// LastUsed is set likewise, if the tenant has a maximum age: the last use of the source's copy, in Unix seconds.
 	LastUsed uint32
 }
+
+// DueTime says when the pages of one Peers.FetchRemote call are due.
+//
+// Requests share transfers, so an earlier load may come to wait for some of the pages. The call then inherits that
+// load's time, or the load would wait for the turn of the later one. The inheritance ends once the shared pages have
+// arrived, because the rest of a long prompt must not overtake other loads on account of a common prefix.
+type DueTime struct {
+	own       time.Time                 // of the call's own load, or zero
+	inherited atomic.Pointer[time.Time] // nil while shared is 0
+	shared    int                       // unfinished transfers that have an earlier waiter; guarded by the indexLock
+}
+
+// Get returns the current time, or zero if no load waits for the pages. It is safe for concurrent use, and d may be nil.
+func (d *DueTime) Get() time.Time {
+	if d == nil {
+		return time.Time{}
+	}
+	if inherited := d.inherited.Load(); inherited != nil {
+		return *inherited
+	}
+	return d.own
+}
+
+// inheritDueLocked notes that a flow waits for t. It has no effect unless t is being read from a peer.
+func (t *transfer) inheritDueLocked(f *flow) {
+	d, due := t.due, f.load.Due
+	if d == nil || !isEarlier(due, d.own) {
+		return
+	}
+	if isEarlier(due, d.Get()) {
+		d.inherited.Store(new(due))
+	}
+	if !t.hasEarlierWaiter {
+		t.hasEarlierWaiter = true
+		d.shared++
+	}
+}
+
+// endInheritanceLocked undoes inheritDueLocked for a transfer that has ended.
+func (t *transfer) endInheritanceLocked() {
+	if !t.hasEarlierWaiter {
+		return
+	}
+	t.hasEarlierWaiter = false
+	t.due.shared--
+	if t.due.shared == 0 {
+		t.due.inherited.Store(nil)
+	}
+}
+
+// isEarlier reports whether due time a comes before b. The zero time stands for no load, and comes last.
+func isEarlier(a, b time.Time) bool { return !a.IsZero() && (b.IsZero() || a.Before(b)) }
 
 // locateBatchSize is the batch size for Locate. Batching lets a prefix lookup stop at its first gap.
 const locateBatchSize = 256

@@ -779,3 +779,33 @@ func TestBlockRemovedDuringLocate(t *testing.T) {
 		}
 	})
 }
+
+// A read from a peer is due with the earliest load that waits for it, but only until that load's pages have arrived.
+func TestSharedReadInheritsItsDueTime(t *testing.T) {
+	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 8)
+		peer.putPrefix(hashes)
+
+		start := time.Now()
+		var dueIn []time.Duration
+		peer.beforeRead = func(_ context.Context, page tier.RemotePage) error {
+			time.Sleep(time.Second)
+			dueIn = append(dueIn, page.Due.Get().Sub(start)/time.Minute)
+			return nil
+		}
+		load := func(id uint64, blocks int, due time.Duration) {
+			req := tier.FetchRequest{Hashes: hashes[:blocks], Load: tier.Load{ID: id, Due: start.Add(due)}}
+			cache.fetch(t.Context(), req).Release()
+		}
+
+		var loads sync.WaitGroup
+		loads.Go(func() { load(1, 8, 5*time.Minute) })
+		time.Sleep(1500 * time.Millisecond)
+		loads.Go(func() { load(2, 8, 9*time.Minute) })
+		load(3, 4, time.Minute)
+		loads.Wait()
+		if want := []time.Duration{5, 1, 1, 1, 5, 5, 5, 5}; !slices.Equal(dueIn, want) {
+			t.Errorf("the pages were due in %d minutes, want %d", dueIn, want)
+		}
+	})
+}

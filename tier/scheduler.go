@@ -71,6 +71,10 @@ type transfer struct {
 	first       [1]waiter // backs waiters, since most transfers have only one
 	next        *transfer // in scheduler.arriving
 
+	// For a read from a peer, once it is running; see DueTime.
+	due              *DueTime
+	hasEarlierWaiter bool
+
 	// abandonedIn is set if the transfer ended while its read was running. The block may then be gone,
 	// and this namespace is still charged for the slot.
 	abandonedIn *namespace
@@ -254,6 +258,7 @@ func (s *scheduler) addWaiterLocked(w waiter, t *transfer) {
 		f.queueOn(t.lane).push(t)
 	} else {
 		f.clock.AddRunning(t.lane.stage, 1)
+		t.inheritDueLocked(f)
 	}
 
 	// Prune finished transfers once they make up about half of the list.
@@ -370,12 +375,19 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 	f := batch.queue.flow
 	ns, isCopy := s.catalog.index.namespaceOf(batch.transfers[0].block), f.priority != demandPriority
 
+	due := &DueTime{own: f.load.Due}
+	for _, t := range batch.transfers {
+		t.due = due
+		for _, w := range t.waiters {
+			t.inheritDueLocked(w.flow)
+		}
+	}
+
 	s.lifecycle.goAfterUnlock(func() {
 		// The transfers pin their blocks and own their slots, so this needs no lock.
 		pages := make([]RemotePage, len(batch.transfers))
 		for i, t := range batch.transfers {
-			pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t), IsCopy: isCopy}
-			pages[i].Due = f.load.Due
+			pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t), IsCopy: isCopy, Due: due}
 		}
 
 		start := time.Now()
@@ -553,6 +565,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 		}
 	}
 	t.state = transferDone
+	t.endInheritanceLocked()
 
 	// New requests can no longer join this transfer.
 	isLastOfBlock := t.to != nil && s.removeArrivingLocked(t)

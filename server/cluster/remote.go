@@ -157,9 +157,6 @@ func (n *Node) FetchRemote(
 	req.Generation = n.tier.Load().Generation(ns)
 	_, req.Terms.Limits = n.tier.Load().LimitsOf(ns)
 	req.Terms.IsCopy = req.Terms.Limits.MaxAgeSeconds != 0 && len(pages) > 0 && pages[0].IsCopy
-	if len(pages) > 0 && !pages[0].IsCopy {
-		req.Urgency = transport.Urgency{IsAwaited: true, Due: pages[0].Due}
-	}
 	reachability := reachabilityCache{n: n}
 
 	var inStore []paging.PartSet
@@ -221,7 +218,6 @@ func (s StoreOnly) FetchRemote(
 	sink, holders := &fetchSink{pages: pages, done: done}, []ids.NodeID{transport.StoreID}
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: sink}
 	for i, p := range pages {
-		req.Urgency.Due = p.Due
 		req.Pages[i] = transport.WantedPage{Hash: p.Hash, Part: p.Part, Bytes: uint32(len(p.Dst)), Holders: holders}
 	}
 	sink.fetch(ctx, s.Transport, &req)
@@ -237,6 +233,14 @@ type fetchSink struct {
 
 // fetch runs a request whose sink is s.
 func (s *fetchSink) fetch(ctx context.Context, t *transport.Transport, req *transport.FetchRequest) {
+	if len(s.pages) > 0 {
+		isCopy, dueTime := s.pages[0].IsCopy, s.pages[0].Due
+		req.Urgency = func() transport.Urgency {
+			due := dueTime.Get()
+			return transport.Urgency{IsAwaited: !isCopy || !due.IsZero(), Due: due}
+		}
+	}
+
 	if err := t.Fetch(ctx, req); err != nil { // the sink was not called
 		for i := range s.pages {
 			s.done(i, 0, err)

@@ -71,7 +71,6 @@ const budgetReleaseBytes = maxBatchBytes / 4
 
 func newBatch(c *fetchCall, q *sourceQueue) *pageBatch {
 	req := &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation, Terms: c.req.Terms}
-	req.Urgency = c.req.Urgency
 	return &pageBatch{call: c, queue: q, req: req}
 }
 

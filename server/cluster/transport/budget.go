@@ -30,9 +30,12 @@ type budget struct {
 
 // budgetUser says who acquires bytes. The zero value is a tenant of its own.
 type budgetUser struct {
-	tenant string
-	due    time.Time // as in Urgency
+	tenant  string
+	urgency func() Urgency // as in FetchRequest
 }
+
+// due returns when the user's load is due, or the zero time if it has none.
+func (u budgetUser) due() time.Time { return currentUrgency(u.urgency).Due }
 
 // waiter is a queued request for bytes. Once it is granted, the caller holds the bytes and must
 // return them with release or cancelWaiter.
@@ -171,12 +174,13 @@ func (b *budget) nextLocked() (turn, next int) {
 	}
 
 	next = turn
-	if b.waiting[turn].user.due.IsZero() {
+	earliest := b.waiting[turn].user.due()
+	if earliest.IsZero() {
 		return turn, next
 	}
 	for i, w := range b.waiting {
-		if w.user.tenant == tenant && !w.user.due.IsZero() && w.user.due.Before(b.waiting[next].user.due) {
-			next = i
+		if due := w.user.due(); w.user.tenant == tenant && !due.IsZero() && due.Before(earliest) {
+			next, earliest = i, due
 		}
 	}
 	return turn, next

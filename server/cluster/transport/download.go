@@ -120,7 +120,7 @@ func (d *download) send(b *pageBatch, timeout time.Duration) bool {
 	}
 	h := header{kind: frameRequest, request: b.id}
 	b.req.Terms.putIn(&h)
-	b.req.Urgency.putIn(&h, b.sentAt)
+	currentUrgency(b.call.req.Urgency).putIn(&h, b.sentAt)
 	if b.allowsRDMA {
 		h.flags = requestAllowsRDMA
 	}

@@ -28,7 +28,10 @@ type FetchRequest struct {
 	Pages      []WantedPage // at most paging.MaxCallPages; borrowed until return
 	Sink       Sink
 	Terms      Terms
-	Urgency    Urgency
+
+	// Urgency returns the rank of the pages that have not been requested yet, which may change while they wait. It is
+	// called concurrently and with locks held, so it must not block. nil stands for the lowest rank.
+	Urgency func() Urgency
 }
 
 // validate returns paging.ErrInvalid if the request is malformed.
@@ -70,7 +73,7 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 	defer t.running.Done()
 
 	timeout := maxServeTime
-	if !r.Urgency.Due.IsZero() {
+	if !currentUrgency(r.Urgency).Due.IsZero() {
 		timeout = maxLoadTime
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -180,7 +183,7 @@ type sourceQueue struct {
 func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
 	c := &fetchCall{t: t, ctx: ctx, req: r, done: make(chan struct{})}
 	tenant := ids.KeyOfBlock(paging.BlockID{Namespace: r.Namespace}).Tenant()
-	c.user = budgetUser{tenant: string(tenant[:]), due: r.Urgency.Due}
+	c.user = budgetUser{tenant: string(tenant[:]), urgency: r.Urgency}
 	c.mu.pages = make([]callPage, len(r.Pages))
 	c.mu.queues = map[ids.NodeID]*sourceQueue{}
 	c.mu.batches = map[*pageBatch]struct{}{}

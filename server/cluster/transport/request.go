@@ -19,7 +19,7 @@ type PageRequest struct {
 	Generation uint64 // of the namespace, as the requester knows it
 	Blocks     []paging.BlockParts
 	Terms      Terms   // sent in the frame's header
-	Urgency    Urgency // likewise
+	Urgency    Urgency // likewise; only set at the source
 
 	lengths      [paging.MaxParts]uint32 // by part; 0 if not requested
 	blockIndexes []uint16                // for each page, the index of its block in Blocks

@@ -8,6 +8,14 @@ type Urgency struct {
 	Due       time.Time // as in tier.Load; zero if the pages belong to no load
 }
 
+// currentUrgency calls get, which may be nil.
+func currentUrgency(get func() Urgency) Urgency {
+	if get == nil {
+		return Urgency{}
+	}
+	return get()
+}
+
 // The offset field of a frameRequest has these bits beside those of Terms. Its upper 24 bits are the signed
 // milliseconds until Due, because the clocks of two nodes may differ.
 const (

@@ -42,7 +42,9 @@ func grantOrder(users ...budgetUser) (order []int) {
 }
 
 func TestBudgetOrdersLoadsOnlyWithinATenant(t *testing.T) {
-	load := func(tenant string, due int64) budgetUser { return budgetUser{tenant, time.Unix(due, 0)} }
+	load := func(tenant string, due int64) budgetUser {
+		return budgetUser{tenant, func() Urgency { return Urgency{Due: time.Unix(due, 0)} }}
+	}
 	for name, c := range map[string]struct{ got, want []int }{
 		"earliest first": {grantOrder(load("a", 3), load("a", 2), load("a", 1)), []int{2, 1, 0}},
 		"a fetch without a load keeps its turn": {
@@ -55,5 +57,22 @@ func TestBudgetOrdersLoadsOnlyWithinATenant(t *testing.T) {
 		if !slices.Equal(c.got, c.want) {
 			t.Errorf("%s: got %v, want %v", name, c.got, c.want)
 		}
+	}
+}
+
+// A request that has been waiting goes first once an earlier load shares its pages.
+func TestBudgetNoticesAnEarlierDueTime(t *testing.T) {
+	b := newBudget(1)
+	b.tryAcquire(1)
+	dues := []int64{2, 3}
+	var waiters []*waiter
+	for i := range dues {
+		urgency := func() Urgency { return Urgency{Due: time.Unix(dues[i], 0)} }
+		waiters = append(waiters, b.enqueueFor(budgetUser{"a", urgency}, 1, nil))
+	}
+
+	dues[1] = 1
+	if b.release(1); !waiters[1].isGranted() {
+		t.Error("the request has kept its first place")
 	}
 }
