@@ -299,19 +299,21 @@ func TestWindowsOfBorrowedBlocks(t *testing.T) {
 func TestRepeatedlyBorrowedPrefixIsAdopted(t *testing.T) {
 	for name, test := range map[string]struct {
 		growth, borrowedBetween int // blocks per read
+		growsEvery              int // reads
 		wantReads               int // until the prefix is adopted; 0 means never
 	}{
-		"shared prefix":                    {0, 0, 2},
-		"shared prefix among many reads":   {0, 100, 3},
-		"conversation":                     {1, 0, 2},
-		"conversation among others' turns": {1, 100, 0},
+		"shared prefix":                         {0, 0, 1, 9},
+		"shared prefix among many reads":        {0, 100, 1, 9},
+		"conversation":                          {1, 0, 1, 9},
+		"conversation among others' turns":      {1, 100, 1, 0},
+		"conversation that seldom adds a block": {1, 100, 4, 0},
 	} {
 		withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
 			const prefixBlocks = 64
 			peer.putPrefix(promptHashes(0, 2*prefixBlocks))
 			reads := 0
-			for round := 1; round <= 6 && reads == 0; round++ {
-				cache.readInWindows(promptHashes(0, prefixBlocks+round*test.growth))
+			for round := 1; round <= 20 && reads == 0; round++ {
+				cache.readInWindows(promptHashes(0, prefixBlocks+round/test.growsEvery*test.growth))
 				if cache.countOwned(promptHashes(0, prefixBlocks)) == prefixBlocks {
 					reads = round
 				}
@@ -619,7 +621,17 @@ func TestTPRanksBorrowOnce(t *testing.T) {
 			withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
 				hashes := promptHashes(1, 8)
 				peer.putPrefix(hashes)
-				for request, want := range []int{0, len(hashes)} {
+
+				// The second request adopts a copy that has lasted, and otherwise the eighth repeat does.
+				requests := 2
+				if evicts {
+					requests = 9
+				}
+				for request := range requests {
+					want := 0
+					if request == requests-1 {
+						want = len(hashes)
+					}
 					for rank, skip := range isOtherRank {
 						if evicts {
 							cache.fillWithOwnPrompts(100 * (1 + 3*request + rank))

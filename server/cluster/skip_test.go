@@ -51,14 +51,17 @@ func (p *heldPrompt) check(err error) {
 	}
 }
 
-func TestSaveSkipsWhatAPeerKeepsUntilItIsPopular(t *testing.T) {
+func TestSaveSkipsWhatAPeerKeeps(t *testing.T) {
 	t.Parallel()
 	withHeldPrompt(t, withDisks, func(p *heldPrompt) {
-		if stored, skipped := p.save(), p.saver.Tiers.Metrics().SkippedBlocks; stored != 0 || skipped != promptBlocks {
-			p.T.Errorf("the first save stored %d blocks and skipped %d", stored, skipped)
+		const saves = 20
+		for range saves {
+			p.save()
+			time.Sleep(time.Second)
 		}
-		p.save()
-		p.Eventually(time.Second, "a local copy", func() bool { return p.stored() == promptBlocks })
+		if stored, skipped := p.stored(), p.saver.Tiers.Metrics().SkippedBlocks; stored != 0 || skipped != saves*promptBlocks {
+			p.T.Errorf("%d saves stored %d blocks and skipped %d", saves, stored, skipped)
+		}
 	})
 }
 

@@ -4,10 +4,10 @@ package policy
 // The daemon and the simulator share it. Sizes may have any one unit.
 
 const (
-	// A block is adopted if it is borrowed again before the borrowed blocks of other requests add up to
-	// 1/recentDivisor of the tenant's RAM, or else after repeatsToAdopt repeats; see Borrow.
+	// A block is adopted after repeatsToAdopt consecutive repeats. A read is a repeat if its request is no longer than
+	// the one before, or if other requests have since borrowed at most 1/recentDivisor of the tenant's RAM.
 	recentDivisor  = 16
-	repeatsToAdopt = 2
+	repeatsToAdopt = 8
 
 	// MaxBorrows bounds each half of a BorrowHistory, to about 30 MB. It covers 1 TiB of blocks of 2 MiB.
 	MaxBorrows = 1 << 19
@@ -37,15 +37,16 @@ type BorrowHistory struct {
 	newerSince   int64
 }
 
-// Borrow describes the latest request that has borrowed a block. Of the exported fields, the history reads only Length.
+// Borrow describes the latest request that has relied on a peer for a block. The history only stores the exported fields.
 type Borrow struct {
-	Length    int32  // of the request, in blocks
 	Second    uint32 // Unix time
 	Position  uint32 // of the block in its chain
 	OtherRank bool   // TP rank 0 has not read the block
 	IsWanted  bool   // reading it has failed, so a copy may lack pages and a save must store it
 
-	repeats uint8 // requests so far that were no longer than the one before
+	// These describe the latest successful read, and are zero before the first.
+	repeats uint8 // consecutive ones; see repeatsToAdopt
+	length  int32 // of its request, in blocks
 	at      int64 // BorrowHistory.clock
 }
 
@@ -69,25 +70,41 @@ func (h *BorrowHistory) Forget(key uint64) {
 	delete(h.older, key)
 }
 
-// Add records that a request has borrowed a block, and reports whether the block is read so often that the node
-// should have its own copy. ram is the tenant's limit.
-func (h *BorrowHistory) Add(key uint64, read Borrow, blockSize, ram int64) (isRepeated bool) {
-	previous, found := h.Find(key)
+// Remember records that the node relies on a peer for a block that it has not read, as after a skipped save. That
+// neither counts as a repeat nor ends a run of them. ram is the tenant's limit.
+func (h *BorrowHistory) Remember(key uint64, use Borrow, blockSize, ram int64) {
+	previous, _ := h.Find(key)
+	use.repeats, use.length, use.at = previous.repeats, previous.length, previous.at
+	h.advance(blockSize, ram)
+	h.newer[key] = use
+}
+
+// Add records that a request of length blocks has read a block from a peer, and reports whether the block is read so
+// often that the node should have its own copy. ram is the tenant's limit.
+func (h *BorrowHistory) Add(key uint64, read Borrow, length int32, blockSize, ram int64) (isRepeated bool) {
+	previous, _ := h.Find(key)
+	h.advance(blockSize, ram)
+	read.length, read.at = length, h.clock
+
+	// A conversation that visits the nodes in turn also returns again and again, and every node would copy it. Now
+	// and then it returns quickly, or without a new block. Unlike a shared prefix, it seldom does so many times in a row.
+	borrowedByOthers := h.clock - previous.at - int64(length)*blockSize
+	isRepeat := previous.at > 0 && (length <= previous.length || borrowedByOthers <= ram/recentDivisor)
+	if isRepeat {
+		read.repeats = previous.repeats + 1
+	}
+	isRepeated = read.repeats >= repeatsToAdopt
+	if isRepeated {
+		read.repeats = 0
+	}
+	h.newer[key] = read
+	return isRepeated
+}
+
+// advance counts one more block, and makes room for its entry.
+func (h *BorrowHistory) advance(blockSize, ram int64) {
 	if h.newer == nil || h.clock-h.newerSince >= ram || len(h.newer) >= MaxBorrows {
 		h.newer, h.older, h.newerSince = map[uint64]Borrow{}, h.newer, h.clock
 	}
 	h.clock += blockSize
-	read.at, read.repeats = h.clock, previous.repeats
-
-	// A conversation that visits the nodes in turn also returns again and again, and every node would copy it.
-	// Unlike a shared prefix, it is longer each time. So it counts only if the node has borrowed little else.
-	if found && read.Length <= previous.Length {
-		read.repeats++
-	}
-	sizeBetween := h.clock - previous.at - int64(read.Length)*blockSize
-	if found && (read.repeats >= repeatsToAdopt || sizeBetween <= ram/recentDivisor) {
-		isRepeated, read.repeats = true, 0
-	}
-	h.newer[key] = read
-	return isRepeated
 }

@@ -42,7 +42,7 @@ func (b *borrowedBlocks) evict() bool {
 
 // adopts records a request's hit on a block that the node does not own, and reports whether the node now keeps it.
 func (c *cache) adopts(key uint64, promptBlocks int, size int64) bool {
-	isRepeated := c.borrowed.history.Add(key, policy.Borrow{Length: int32(promptBlocks)}, size, c.capacity)
+	isRepeated := c.borrowed.history.Add(key, policy.Borrow{}, int32(promptBlocks), size, c.capacity)
 	return isRepeated || c.borrowed.has(key)
 }
 
