@@ -36,9 +36,9 @@ func (m *modelTest) openPeer(t *testing.T, ns *paging.Namespace) {
 
 // peerStep performs one random operation of a cluster's member.
 func (m *modelTest) peerStep() {
-	hashes, _ := m.randomRange()
+	hashes, first := m.randomRange()
 	var err error
-	switch m.rng.IntN(10) {
+	switch m.rng.IntN(11) {
 	case 0:
 		m.peerFailsEvery.Store([]int64{0, 0, 1, 7}[m.rng.IntN(4)])
 		m.peer.fromStore.Store(m.rng.IntN(5) == 0)
@@ -52,6 +52,8 @@ func (m *modelTest) peerStep() {
 		m.offerToPeers()
 	case 7:
 		m.readAsPeer(hashes)
+	case 8:
+		m.Gather(m.nsID, first, hashes, m.rng.IntN(2) == 0)
 	default:
 		m.randomFetch()
 	}

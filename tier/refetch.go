@@ -3,6 +3,7 @@ package tier
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -12,7 +13,7 @@ import (
 
 // This file reads blocks again that a node has borrowed and already evicted, once a session or a priority relies
 // on them. Engines name those after a request's load, and by then the request's own writes have usually replaced
-// the copies.
+// the copies. It gathers a whole chain in the same way, when a session gains a priority or a mirror.
 //
 // A refetch is no prefetch, because queued requests may hold the whole budget for those. It pins one window at a
 // time instead, and each tenant runs one at a time.
@@ -40,6 +41,9 @@ type refetch struct {
 	position int // of the first block
 	arrived  int // leading blocks that have been read, apart from their sliding-window pages
 	retries  int
+
+	ended   chan struct{} // only for Gather; closed once failure is set
+	failure paging.Reason // why the last attempt has failed
 }
 
 // onArrival is what a block gets once it has been read again.
@@ -47,6 +51,89 @@ type onArrival struct {
 	reader    *refetch
 	retention paging.Retention
 	mirrored  bool // it needs a hold, because the policy would take it first, and the pool would rely on its source
+}
+
+// expect notes that r will read a block, unless an earlier refetch is going to.
+func (q *refetchQueue) expect(key uint64, r *refetch, mirrored bool) {
+	if q.waiting == nil {
+		q.waiting = map[uint64]onArrival{}
+	}
+	entry, isWaiting := q.waiting[key]
+	if !isWaiting {
+		entry.reader = r
+	}
+	entry.mirrored = entry.mirrored || mirrored
+	q.waiting[key] = entry
+}
+
+// Gather is like Adopt, but also reads the blocks that this node has never had, from its peers or the object store.
+// hashes is a chain from position first on. A Retain that follows also applies to the blocks that have yet to arrive.
+//
+// The reads run in the background, and wait returns once they have ended or ctx has. It returns paging.ErrNotFound
+// if a block has not arrived in about a minute of retries, paging.ErrUnavailable if the tenant has too many blocks
+// waiting, and the errors of Lookup.
+func (h *Hierarchy) Gather(
+	ns paging.NamespaceID,
+	first int,
+	hashes []paging.BlockHash,
+	mirrored bool,
+) (wait func(context.Context) error) {
+	r, err := h.startGather(ns, first, hashes, mirrored)
+	if err == nil {
+		err = h.Adopt(ns, hashes, mirrored)
+	}
+
+	return func(ctx context.Context) error {
+		if err != nil || r == nil {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-r.ended:
+		}
+		if r.failure != paging.ReasonNone {
+			return fmt.Errorf("no node delivered block %d (%v): %w", first+r.arrived, r.failure, paging.ErrNotFound)
+		}
+		return nil
+	}
+}
+
+// startGather queues a refetch of a whole chain. It returns nil if there is nothing to read.
+func (h *Hierarchy) startGather(ns paging.NamespaceID, first int, hashes []paging.BlockHash, mirrored bool) (*refetch, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	n, err := h.namespaceLocked(ns)
+	if err != nil || len(hashes) == 0 || h.cfg.Peers == nil {
+		return nil, err
+	}
+	queue := &n.tenant.refetches
+	if queue.blocks >= policy.MaxBorrows {
+		return nil, fmt.Errorf("too many blocks are waiting to be read from peers: %w", paging.ErrUnavailable)
+	}
+
+	r := &refetch{ns: n, position: first, arrived: len(hashes), ended: make(chan struct{})}
+	for i := range hashes {
+		h.mu.maybeYield(2 * lookupCost)
+		missing := n.spec.Layout.NeededParts(first+len(hashes), first+i, n.attentionParts())
+		if b := h.catalog.index.find(n, &hashes[i]); b != nil {
+			missing = missing.Minus(h.catalog.storedParts(b))
+		}
+		if !missing.IsEmpty() {
+			r.arrived = min(r.arrived, i)
+			queue.expect(policyKey(n, &hashes[i]), r, mirrored)
+		}
+	}
+
+	// Windows and states are stored apart from the rest of their blocks, so a peer may have only those.
+	if r.arrived == len(hashes) && n.windowedParts.IsEmpty() {
+		return nil, nil //nolint:nilnil // as documented
+	}
+	r.hashes = slices.Clone(hashes)
+	queue.blocks += len(r.hashes)
+	h.startRefetchLocked(r)
+	return r, nil
 }
 
 // refetchBorrowed queues the blocks of a chain that the tenant remembers having borrowed, and no longer has.
@@ -65,16 +152,12 @@ func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.Block
 		h.borrowVersion.Add(1)
 		return
 	}
-	if queue.waiting == nil {
-		queue.waiting = map[uint64]onArrival{}
-	}
 	r, first, end := &refetch{ns: n}, 0, 0
 	for i := range hashes {
 		h.mu.maybeYield(2 * lookupCost)
 		key := policyKey(n, &hashes[i])
-		if earlier, isWaiting := queue.waiting[key]; isWaiting {
-			earlier.mirrored = earlier.mirrored || mirrored
-			queue.waiting[key] = earlier
+		if _, isWaiting := queue.waiting[key]; isWaiting {
+			queue.expect(key, r, mirrored)
 			continue
 		}
 		read, found := n.tenant.borrows.Find(key)
@@ -91,7 +174,7 @@ func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.Block
 			break // the hashes are not one chain
 		}
 		end = i + 1
-		queue.waiting[key] = onArrival{reader: r, mirrored: mirrored}
+		queue.expect(key, r, mirrored)
 	}
 
 	if first < end {
@@ -151,8 +234,9 @@ func (h *Hierarchy) runRefetches(queue *refetchQueue) {
 
 	for len(queue.ready) > 0 {
 		r := queue.ready[0]
-		switch failure := h.refetchLocked(r); {
-		case failure == paging.ReasonNone:
+		r.failure = h.refetchLocked(r)
+		switch {
+		case r.failure == paging.ReasonNone:
 			h.endRefetchLocked(r, true /* forget */)
 
 		// Even a block that no peer lists may only be moving between two. Other chains run during the pause.
@@ -167,7 +251,7 @@ func (h *Hierarchy) runRefetches(queue *refetchQueue) {
 
 		// Unless the blocks are gone, the next priority or append that names them tries again.
 		default:
-			h.endRefetchLocked(r, isAbsent(failure))
+			h.endRefetchLocked(r, isAbsent(r.failure))
 			h.borrowVersion.Add(1)
 			h.metrics.AbandonedRefetches++
 		}
@@ -197,6 +281,9 @@ func (h *Hierarchy) endRefetchLocked(r *refetch, forget bool) {
 		}
 	}
 	queue.blocks -= len(r.hashes)
+	if r.ended != nil {
+		close(r.ended)
+	}
 }
 
 // refetchLocked reads a chain up to its first block that no peer delivers, and returns why that has missed. It

@@ -120,7 +120,7 @@ func (s *Service) Append(
 
 	// The engine may have read the earlier blocks from a peer for this request. Most appends follow no such
 	// read, and must not pay for a walk over the whole chain.
-	if version := s.tier.BorrowVersion(); version != state.adoptedAt {
+	if version := s.tier.BorrowVersion(); !isPlain(rec) && version != state.adoptedAt {
 		if earlier, err := state.chain.Hashes(0, oldLen); err == nil {
 			s.adoptBlocks(rec, earlier)
 			state.adoptedAt = version

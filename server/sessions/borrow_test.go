@@ -16,7 +16,8 @@ func (m *testNode) countOwned() (count int) {
 	return count
 }
 
-// A node keeps the blocks of a session that it has only borrowed so far.
+// A node keeps the blocks that it has only borrowed so far for a priority, a mirror or an operator, but not for a
+// plain session.
 func TestSessionsAdoptBorrowedBlocks(t *testing.T) {
 	t.Parallel()
 	const blocks = 20
@@ -29,22 +30,42 @@ func TestSessionsAdoptBorrowedBlocks(t *testing.T) {
 
 	for name, test := range map[string]struct {
 		before, after func(holder, reader *testNode)
+		want          int
 	}{
-		"append": {
+		"plain append": {
 			func(_, reader *testNode) { reader.mustOpen("s", nil) },
 			func(_, reader *testNode) { appendAll(reader) },
+			0,
+		},
+		"plain session follows a request": {
+			func(holder, _ *testNode) { holder.mustOpen("s", nil); appendAll(holder) },
+			func(_, reader *testNode) { reader.mustOpen("s", followingRequest); appendAll(reader) },
+			0,
+		},
+		"priority follows a request": {
+			func(holder, _ *testNode) { holder.mustOpen("s", withPriority(10)); appendAll(holder) },
+			func(_, reader *testNode) { reader.mustOpen("s", followingRequest) },
+			blocks,
+		},
+		"append": {
+			func(_, reader *testNode) { reader.mustOpen("s", withPriority(10)) },
+			func(_, reader *testNode) { appendAll(reader) },
+			blocks,
 		},
 		"later append": {
-			func(_, reader *testNode) { reader.mustOpen("s", nil); appendAll(reader) },
+			func(_, reader *testNode) { reader.mustOpen("s", withPriority(10)); appendAll(reader) },
 			func(_, reader *testNode) { _, _ = reader.append("s", blocks, chain(chainA, blocks, 1)) },
+			blocks,
 		},
 		"migration": {
 			func(holder, _ *testNode) { holder.mustOpen("s", nil); appendAll(holder) },
 			func(holder, reader *testNode) { holder.mustMigrate("s", reader) },
+			blocks,
 		},
 		"mirror": {
 			func(holder, _ *testNode) { holder.mustOpen("s", withMirror) },
 			func(holder, _ *testNode) { appendAll(holder); holder.awaitMirror(blocks) },
+			blocks,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -57,8 +78,8 @@ func TestSessionsAdoptBorrowedBlocks(t *testing.T) {
 					t.Fatalf("read %d blocks and kept %d, want to borrow %d", read, reader.countOwned(), blocks)
 				}
 
-				if test.after(holder, reader); reader.countOwned() != blocks {
-					t.Errorf("the node has adopted %d of %d blocks", reader.countOwned(), blocks)
+				if test.after(holder, reader); reader.countOwned() != test.want {
+					t.Errorf("the node has adopted %d blocks, want %d", reader.countOwned(), test.want)
 				}
 			})
 		})
@@ -88,7 +109,11 @@ func TestSessionOutlastsAFailedRead(t *testing.T) {
 			withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
 				owner, holder := tc.Nodes[0], tc.Nodes[3]
 				holder.writePages(hashes, 0)
-				owner.mustOpen("s", nil)
+				var options func(*kvtierv1.OpenSessionRequest) // even a plain session copies another node's append
+				if test.isBorrowed {
+					options = withPriority(10)
+				}
+				owner.mustOpen("s", options)
 				req := &kvtierv1.AppendSessionRequest{Session: "s", Tenant: "t", BlockHashes: paging.PackHashes(hashes)}
 				if test.isBorrowed {
 					tc.Eventually(time.Minute, "the claims", func() bool { return owner.Read(hashes) == len(hashes) })

@@ -304,6 +304,10 @@ type sessionState struct {
 	lastUsed  time.Time // guarded by hashStore.mu
 	hashCount int       // number of hashes; guarded by hashStore.mu
 
+	// gatheredPriority is the priority for which the chain has been gathered on this node, or is being gathered. It
+	// returns to 0 if that fails, so that the next open tries again.
+	gatheredPriority atomic.Uint32
+
 	committed atomic.Pointer[committedChain] // written under lock, read without it
 }
 

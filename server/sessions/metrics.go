@@ -14,7 +14,7 @@ type Metrics struct {
 	KnownSessions int // sessions in the directory
 	OwnedSessions int // sessions that this node owns
 
-	MirrorLagBlocks uint64 // blocks of its mirrored sessions that their backup nodes may lack
+	MirrorLagBlocks uint64 // blocks of its mirrored sessions that may lack a second copy
 
 	Appends        int64 // committed appends that added blocks
 	AppendedBlocks int64

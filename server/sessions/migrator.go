@@ -151,6 +151,12 @@ func (opts *migrationOptions) isByTenant() bool {
 	return strings.HasPrefix(opts.requester, dirstate.EnginePrefix)
 }
 
+// movesOnlyOwnership reports whether a plain session is following a request. That request borrows the pages that it
+// needs, like any other. Every migration but such a one pins its session.
+func (opts *migrationOptions) movesOnlyOwnership(rec *dirstate.Session) bool {
+	return !opts.pin && isPlain(rec)
+}
+
 // remaining returns the time until the deadline. It is never 0, which would select the default.
 func (opts *migrationOptions) remaining() time.Duration {
 	return max(time.Until(opts.deadline), time.Millisecond)
@@ -374,8 +380,12 @@ func (m *migrator) startLocal(
 	}
 
 	// The estimate queries the target, so it also detects an unresponsive one before the migration
-	// starts.
-	plan, err := m.estimate(ctx, rec, to, opts.rate, req.GetDryRun())
+	// starts. But the query makes the target adopt the blocks that it has borrowed.
+	var err error
+	plan := &kvtierv1.MigrationPlan{Session: m.sessionInfo(rec)}
+	if !opts.movesOnlyOwnership(rec) {
+		plan, err = m.estimate(ctx, rec, to, opts.rate, req.GetDryRun())
+	}
 	if errors.Is(err, errTargetUnresponsive) {
 		m.log.Warn("migration target is not responding", "session", fullName, "to", to.Short(), "error", err)
 		return nil, fmt.Errorf("node %s is not responding; check it with \"kvtier nodes\": %w",

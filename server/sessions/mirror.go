@@ -22,6 +22,8 @@ import (
 
 // This file copies the pages of mirrored sessions to their backup nodes, so that an engine there can
 // continue a reply if the owner fails. No append waits for the copy.
+//
+// A block counts as copied only if the owner has it too, since the backup may be the one that fails.
 
 const (
 	maxRunningMirrors = 4
@@ -70,7 +72,7 @@ type mirror struct {
 	gap              mirrorGap
 }
 
-// mirrorGap is the first block that a backup had evicted at the latest probe. The zero value means none.
+// mirrorGap is the first block that either copy had lost at the latest probe. The zero value means none.
 type mirrorGap struct {
 	target mirrorTarget
 	block  uint64
@@ -79,7 +81,7 @@ type mirrorGap struct {
 // mirrorProgress describes what one backup process has of a session.
 type mirrorProgress struct {
 	target    mirrorTarget
-	copied    uint64    // leading blocks that were copied, or that no node had
+	copied    uint64    // leading blocks that both the owner and the backup had
 	next      uint64    // first block of the next step; below copied during a recheck
 	passBegan time.Time // when next was last 0
 }
@@ -119,8 +121,8 @@ func (m *mirrorer) trackedSessions() []string {
 	return slices.Collect(maps.Keys(m.sessions))
 }
 
-// lag returns how many of a session's blocks its backup may lack. The session must be mirrored, and
-// owned by this node.
+// lag returns how many of a session's blocks may lack one of their two copies. The session must be mirrored,
+// and owned by this node.
 func (m *mirrorer) lag(rec *dirstate.Session, blocks uint64) uint64 {
 	target := m.targetOf(rec)
 
@@ -139,7 +141,7 @@ func (m *mirrorer) lag(rec *dirstate.Session, blocks uint64) uint64 {
 	return blocks - min(blocks, intact)
 }
 
-// probe asks a session's backup whether it still has the blocks that were copied, and updates the lag.
+// probe checks that this node and the backup still have the blocks that were copied, and updates the lag.
 func (m *mirrorer) probe(ctx context.Context, rec *dirstate.Session, hashes []paging.BlockHash) {
 	target := m.targetOf(rec)
 	var copied uint64
@@ -159,12 +161,19 @@ func (m *mirrorer) probe(ctx context.Context, rec *dirstate.Session, hashes []pa
 	if err != nil {
 		return
 	}
+	intact, err := m.countLocalBlocks(rec, 0, hashes[:copied])
+	if err != nil {
+		return
+	}
+	if len(missing.rows) > 0 {
+		intact = min(intact, slices.Min(missing.rows))
+	}
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	state.gap = mirrorGap{}
-	if len(missing.rows) > 0 {
-		state.gap = mirrorGap{target, uint64(slices.Min(missing.rows))}
+	if uint64(intact) < copied {
+		state.gap = mirrorGap{target, uint64(intact)}
 	}
 }
 
@@ -216,7 +225,11 @@ func (m *mirrorer) run(fullName string, state *mirror) {
 		state.changed, progress = false, state.progress
 		m.mu.Unlock()
 
-		more, err := m.step(fullName, &progress)
+		more, err := m.step(fullName, &progress, false /* hasGathered */)
+		if errors.Is(err, errNeedsGather) {
+			m.awaitGather(fullName)
+			more, err = m.step(fullName, &progress, true /* hasGathered */)
+		}
 		if err == nil {
 			failures = 0
 		} else {
@@ -251,8 +264,25 @@ func (m *mirrorer) pauseAfterFailure(fullName string, err error) {
 	}
 }
 
+// errNeedsGather means that a step must be repeated after awaitGather, which may take too long to hold a permit.
+var errNeedsGather = errors.New("the owner must gather the session's blocks")
+
+// awaitGather copies a session's blocks to this node. The next step notices any that have not arrived.
+func (m *mirrorer) awaitGather(fullName string) {
+	ctx, cancel := context.WithTimeout(m.ctx, mirrorStepTimeout)
+	defer cancel()
+
+	rec := m.records.get(fullName)
+	if rec == nil {
+		return
+	}
+	if chain, err := m.hashes.readAll(ctx, rec); err == nil {
+		_ = m.gather(rec, chain)(ctx)
+	}
+}
+
 // step copies the next blocks of a session, and reports whether more are left.
-func (m *mirrorer) step(fullName string, p *mirrorProgress) (more bool, err error) {
+func (m *mirrorer) step(fullName string, p *mirrorProgress, hasGathered bool) (more bool, err error) {
 	ctx, cancel := context.WithTimeout(m.ctx, mirrorStepTimeout)
 	defer cancel()
 	release, err := m.permits.Acquire(ctx, dirstate.TenantOf(fullName))
@@ -284,12 +314,33 @@ func (m *mirrorer) step(fullName string, p *mirrorProgress) (more bool, err erro
 	}
 
 	end := min(p.next+mirrorStepBlocks, rec.GetChain().GetBlocks())
-	if p.next < end {
-		if err := m.copyRange(ctx, rec, target.node, p.next, end); err != nil {
-			return false, err
-		}
-		p.next, p.copied = end, max(p.copied, end)
+	if p.next >= end {
+		return false, nil
 	}
+	hashes, err := m.readRange(ctx, rec, p.next, end)
+	if err != nil {
+		return false, err
+	}
+	local, err := m.countLocalBlocks(rec, int(p.next), hashes)
+	if err != nil {
+		return false, err
+	}
+
+	// Every pass begins by gathering, because the count says nothing about the last window or state.
+	if !hasGathered && (p.next == 0 || local < len(hashes)) {
+		return false, errNeedsGather
+	}
+	if err := m.copyRange(ctx, rec, target.node, p.next, hashes[:local]); err != nil {
+		return false, err
+	}
+	p.next += uint64(local)
+
+	// No hit reaches beyond a missing block. The copy continues once an engine has saved it again.
+	if p.next < end {
+		p.copied = p.next
+		return false, fmt.Errorf("no reachable node has block %d: %w", p.next, paging.ErrUnavailable)
+	}
+	p.copied = max(p.copied, end)
 	return end < rec.GetChain().GetBlocks(), nil
 }
 
@@ -313,17 +364,28 @@ func (m *mirrorer) betterBackup(ctx context.Context, rec *dirstate.Session) (ids
 	return best, best != ids.NodeID{} && best != backupOf(rec)
 }
 
-// copyRange gives a node the session's blocks in [from, to), and protects both copies.
-func (m *mirrorer) copyRange(ctx context.Context, rec *dirstate.Session, node ids.NodeID, from, to uint64) error {
+// readRange returns a copy of a session's hashes in [from, to).
+func (m *mirrorer) readRange(ctx context.Context, rec *dirstate.Session, from, to uint64) ([]paging.BlockHash, error) {
 	_, state, release, err := m.hashes.lockOwned(ctx, rec.GetSession())
 	if err != nil {
-		return err
+		return nil, err
 	}
+	defer release()
+
 	hashes, err := state.chain.Hashes(from, to)
-	hashes = slices.Clone(hashes)
-	release()
-	if err != nil {
-		return err
+	return slices.Clone(hashes), err
+}
+
+// copyRange gives a node the session's blocks that start at position from, and protects both copies.
+func (m *mirrorer) copyRange(
+	ctx context.Context,
+	rec *dirstate.Session,
+	node ids.NodeID,
+	from uint64,
+	hashes []paging.BlockHash,
+) error {
+	if len(hashes) == 0 {
+		return nil
 	}
 
 	missing, err := m.migrator.findMissing(ctx, rec, int(from), hashes, node, true /* skipUnreadable */)

@@ -261,14 +261,21 @@ func (s *Service) reopen(
 		return nil, err
 	}
 
-	// Engines send a TTL without a priority for every untrusted request. That must not undo a priority that an
-	// operator has set. The session's blocks would also keep it for good, because closing would no longer end it.
-	wouldDropPriority := req.GetRetention().GetPriority() == 0 && rec.GetRetention().GetPriority() > 0
-	if req.GetRetention() != nil && !wouldDropPriority {
-		if err := s.setRetention(ctx, rec, req.GetRetention()); err != nil {
+	// An open never lowers the priority. Engines send a TTL without one for every untrusted request, which must not undo
+	// what an operator has set. The session's blocks would also keep their priority for good, because closing would no
+	// longer end it.
+	retention := rec.GetRetention()
+	if asked := req.GetRetention(); asked != nil {
+		encoded, err := encodeRetention(asked)
+		if err == nil && encoded.GetPriority() >= retention.GetPriority() {
+			retention = encoded
+			err = s.setRetention(ctx, rec, retention)
+		}
+		if err != nil {
 			return nil, err
 		}
 	}
+	s.gatherForPriorityLocked(rec, retention, state)
 
 	if req.GetMirror() && !rec.GetMirror() {
 		mirror := &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Mirror{Mirror: &kvtierv1.MirrorSession{}}}

@@ -226,21 +226,16 @@ func (r *reconciler) onDeparture(rec *dirstate.Session) {
 		settings = slices.DeleteFunc(settings, func(s tier.BlockSettings) bool {
 			return s.Grant == 0 && uint32(s.Retention.Priority) <= rec.GetRetention().GetPriority()
 		})
+
+		// A drain passes the settings on later, along with the pages.
 		if len(settings) > 0 && !self.Cordoned() {
 			r.migrator.copySettings(rec, ns, settings)
-			continue
 		}
-
-		// A drain passes the settings on later, along with the pages, so they must stay as they are.
-		hasOwn := map[paging.BlockHash]bool{}
-		for _, s := range settings {
-			hasOwn[s.Hash] = uint32(s.Retention.Priority) > rec.GetRetention().GetPriority()
-		}
-		hashes = slices.DeleteFunc(hashes, func(hash paging.BlockHash) bool { return hasOwn[hash] })
 	}
 
+	// A higher priority is not the session's, and stays.
 	if residual := residualRetention(rec.GetRetention()); residual != nil {
-		r.applyRetention(rec, residual, hashes)
+		r.applyRetention(rec, residual, hashes, tier.RetainUnlessHigher)
 	}
 }
 

@@ -69,12 +69,17 @@ func (p *blockPuller) pull(rec *dirstate.Session, source ids.NodeID, first uint6
 	}
 
 	p.abandoned.Add(1)
+	p.warn("cannot copy a session's new blocks from its engine's node; they may be recomputed",
+		"session", rec.GetSession(), "from", source.Short(), "error", err)
+}
+
+// warn logs a message unless it has just done so.
+func (p *blockPuller) warn(message string, args ...any) {
 	p.mu.Lock()
-	suppressed, allowed := p.warnings.Allow("pull", time.Now())
+	suppressed, allowed := p.warnings.Allow(message, time.Now())
 	p.mu.Unlock()
 	if allowed {
-		p.log.Warn("cannot copy a session's new blocks from its engine's node; they may be recomputed",
-			"session", rec.GetSession(), "from", source.Short(), "error", err, "suppressed", suppressed)
+		p.log.Warn(message, append(args, "suppressed", suppressed)...)
 	}
 }
 

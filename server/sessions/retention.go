@@ -9,6 +9,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
@@ -90,19 +91,12 @@ func decodeRetention(r *kvtierv1.RetainSession) *kvtierv1.Retention {
 	return out
 }
 
-// adoptBlocks makes the copies of a session's blocks that this node has borrowed from peers its own.
-func (e *env) adoptBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
-	for _, ns := range e.familyIDs(rec) {
-		_ = e.tier.Adopt(ns, hashes, rec.GetMirror()) // fails only if no block is here
-	}
-}
-
-// retainBlocks adopts local blocks for a session, and applies its priority if it has one. A TTL alone only limits
-// the session: applied to the blocks, it would let any session end the priority of a shared prefix.
+// retainBlocks adopts local blocks for a session, and raises them to its priority if it has one. A TTL alone only
+// limits the session: applied to the blocks, it would let any session end the priority of a shared prefix.
 func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 	e.adoptBlocks(rec, hashes)
 	if r := rec.GetRetention(); r.GetPriority() != 0 {
-		e.applyRetention(rec, r, hashes)
+		e.applyRetention(rec, r, hashes, tier.RetainRaise)
 	}
 }
 
@@ -118,12 +112,17 @@ func (e *env) supersedeFlushes(rec *dirstate.Session, chain *paging.SessionChain
 }
 
 // applyRetention sets the retention of a session's local blocks.
-func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, hashes []paging.BlockHash) {
+func (e *env) applyRetention(
+	rec *dirstate.Session,
+	r *kvtierv1.RetainSession,
+	hashes []paging.BlockHash,
+	mode tier.RetainMode,
+) {
 	retention := toTierRetention(r)
 	for _, ns := range e.familyIDs(rec) {
 		for chunk := range slices.Chunk(hashes, retainChunkBlocks) {
 			// This fails only for an unknown namespace, which has no local blocks.
-			_, _ = e.tier.Retain(ns, chunk, retention, tier.RetainReplace)
+			_, _ = e.tier.Retain(ns, chunk, retention, mode)
 		}
 	}
 }
@@ -150,19 +149,28 @@ func (s *Service) Retain(
 	}
 	defer release()
 
-	// Commit the retention first, so that the blocks change only if the directory accepts it.
-	if err := s.setRetention(ctx, rec, req.GetRetention()); err != nil {
-		return nil, err
-	}
-
 	retention, err := encodeRetention(req.GetRetention())
 	if err != nil {
 		return nil, err
 	}
 
+	// Commit the retention first, so that the blocks change only if the directory accepts it.
+	if err := s.setRetention(ctx, rec, retention); err != nil {
+		return nil, err
+	}
+
+	// A close arrives as this call too, also from release 0.4; see expireRetention. It only limits the session's own
+	// priority, and so must neither fetch blocks nor lower a prefix that others value more.
+	isClosing := req.GetRequester() == "" && proto.Equal(retention, residualRetention(rec.GetRetention()))
 	hashes, err := state.chain.Hashes(0, state.chain.End().Blocks)
-	if err == nil {
-		s.applyRetention(rec, retention, hashes)
+	switch {
+	case err != nil:
+	case isClosing:
+		s.applyRetention(rec, retention, hashes, tier.RetainUnlessHigher)
+	default:
+		state.gatheredPriority.Store(0)
+		s.applyRetention(rec, retention, hashes, tier.RetainReplace)
+		s.gatherForPriorityLocked(rec, retention, state)
 	}
 	if requester := req.GetRequester(); requester != "" && err == nil {
 		err := s.directory().Audit(
@@ -185,15 +193,20 @@ func (s *Service) Retain(
 }
 
 // setRetention commits a new retention for an owned session.
-func (s *Service) setRetention(ctx context.Context, rec *dirstate.Session, r *kvtierv1.Retention) error {
-	retention, err := encodeRetention(r)
-	if err != nil {
+func (s *Service) setRetention(ctx context.Context, rec *dirstate.Session, r *kvtierv1.RetainSession) error {
+	_, err := s.records.propose(ctx, rec.GetSession(), s.cfg.Self, rec.GetEpoch(),
+		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Retain{Retain: r}})
+	if err != nil || r.GetPriority() == rec.GetRetention().GetPriority() {
 		return err
 	}
 
-	_, err = s.records.propose(ctx, rec.GetSession(), s.cfg.Self, rec.GetEpoch(),
-		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Retain{Retain: retention}})
-	return err
+	// The next append may follow at once, and gives its blocks the priority that the replica shows.
+	ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
+	defer cancel()
+	_, _ = s.records.await(ctx, rec.GetSession(), func(latest *dirstate.Session) bool {
+		return latest == nil || latest.GetRetention().GetPriority() == r.GetPriority()
+	})
+	return nil
 }
 
 // expireRetention gives the blocks of a closing session a TTL. It is best effort: on a failed or

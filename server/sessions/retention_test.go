@@ -46,9 +46,9 @@ func TestPrioritiesEndWithTheirSession(t *testing.T) {
 
 		// A new session on the same blocks sets a permanent priority again, and Retain clears it.
 		target.mustOpen("other",
-			func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 60} })
+			func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 80} })
 		target.writeAndAppend("other", chainA, 0, 10)
-		tc.Eventually(time.Second, "the new session's priority", hasPriority(target, 60, withoutTTL))
+		tc.Eventually(time.Second, "the new session's priority", hasPriority(target, 80, withoutTTL))
 		_, err := target.svc.Retain(t.Context(),
 			&kvtierv1.RetainSessionRequest{Session: "other", Tenant: "t", Retention: &kvtierv1.Retention{}})
 		if err != nil {

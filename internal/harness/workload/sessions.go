@@ -153,7 +153,10 @@ func (c *SessionCluster) Close(ctx context.Context) (err error) {
 func (c *SessionCluster) WriteBlocks(ctx context.Context, node int, first int, hashes []paging.BlockHash) error {
 	outcomes, err := c.Nodes[node].WriteBlocks(
 		ctx,
-		client.ReserveRequest{Namespace: c.Namespace, Hashes: hashes, FirstBlock: first, Timeout: ReserveTimeout},
+		client.ReserveRequest{
+			Namespace: c.Namespace, Hashes: hashes, FirstBlock: first, Timeout: ReserveTimeout,
+			Local: true, // the callers check that this node has them
+		},
 		client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			c.Content.Fill(dst, c.PageID(hashes[row], part))

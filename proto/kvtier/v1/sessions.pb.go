@@ -419,7 +419,7 @@ type OpenSessionRequest struct {
 	// Namespace id, 32 bytes, registered at this node.
 	NamespaceId []byte `protobuf:"bytes,3,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Absent: priority 0 without a TTL for a new session, and unchanged for an existing one.
-	// One with priority 0 does not replace one with a priority; RetainSession does.
+	// One with a lower priority does not replace the current one; RetainSession does.
 	Retention *Retention `protobuf:"bytes,4,opt,name=retention,proto3" json:"retention,omitempty"`
 	// The engine's copy of the chain, 32 bytes per block. If the nodes have lost theirs, a takeover
 	// uses the part that can be verified. Optional.

@@ -182,7 +182,7 @@ var clusterSeries = []series[Snapshot]{
 		func(m *Snapshot) float64 { return float64(m.Cluster.Sessions.Takeovers) }),
 	scalar("sessions_lost_blocks_total", "Block hashes lost in session takeovers.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Sessions.LostBlocks) }),
-	scalar("sessions_mirror_lag_blocks", "Blocks of this node's mirrored sessions that their backup nodes may lack.",
+	scalar("sessions_mirror_lag_blocks", "Blocks of this node's mirrored sessions that may lack a second copy.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Sessions.MirrorLagBlocks) }),
 	scalar("sessions_store_resets_total", "Times the session hash store was damaged and replaced.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Sessions.StoreResets) }),

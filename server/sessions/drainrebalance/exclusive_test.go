@@ -203,9 +203,11 @@ func (e *exclusiveCluster) testPromise() {
 	e.expectHit(e.b, heldBlocks)
 }
 
+// Unlike a plain session, one with a priority keeps its pages on the node.
 func (e *exclusiveCluster) testSession() {
 	ctx := e.T.Context()
 	open := &kvtierv1.OpenSessionRequest{Session: "s", Tenant: "t", NamespaceId: e.NamespaceID[:]}
+	open.Retention = &kvtierv1.Retention{Priority: 1}
 	if _, err := e.a.sessionService.Open(ctx, open); err != nil {
 		e.T.Fatal(err)
 	}

@@ -1,0 +1,176 @@
+package sessions
+
+import (
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const followedBlocks = 40
+
+func followingRequest(r *kvtierv1.OpenSessionRequest) {
+	r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
+}
+
+func withPriority(priority uint32) func(*kvtierv1.OpenSessionRequest) {
+	return func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: priority} }
+}
+
+func (m *testNode) mustRetain(session string, priority uint32) {
+	m.tc.T.Helper()
+	req := &kvtierv1.RetainSessionRequest{Session: session, Tenant: "t", Retention: &kvtierv1.Retention{Priority: priority}}
+	if _, err := m.svc.Retain(m.tc.T.Context(), req); err != nil {
+		m.tc.T.Fatal(err)
+	}
+}
+
+// countWithPriority returns how many of the node's blocks have exactly a priority.
+func (m *testNode) countWithPriority(priority int) (count int) {
+	blocks, err := m.Tiers.Blocks(tier.BlockQuery{Limit: 1000})
+	if err != nil {
+		m.tc.T.Fatal(err)
+	}
+	for _, block := range blocks {
+		if block.Priority == priority {
+			count++
+		}
+	}
+	return count
+}
+
+// withFollowedSession runs a test once the plain session "s" has followed a request to owner, which has read none of
+// its pages. The directory does not even list them yet.
+func withFollowedSession(t *testing.T, test func(t *testing.T, holder, owner *testNode)) {
+	t.Helper()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		holder, owner := tc.Nodes[0], tc.Nodes[1]
+		holder.mustOpen("s", nil)
+		holder.writeAndAppend("s", chainA, 0, followedBlocks)
+		owner.mustOpen("s", followingRequest)
+		if copied := owner.Tiers.Metrics().RemotePages; copied > 0 {
+			t.Fatalf("%d pages have followed the request", copied)
+		}
+		test(t, holder, owner)
+	})
+}
+
+func TestLatePriorityGathersTheChain(t *testing.T) {
+	t.Parallel()
+	for name, gain := range map[string]func(holder, owner *testNode){
+		"retain": func(holder, _ *testNode) { holder.mustRetain("s", 90) },
+		"open":   func(_, owner *testNode) { owner.mustOpen("s", withPriority(90)) },
+		"raised": func(_, owner *testNode) {
+			owner.mustOpen("s", withPriority(10))
+			time.Sleep(10 * time.Second)
+			owner.mustOpen("s", withPriority(90))
+		},
+		"with the next move": func(holder, owner *testNode) {
+			holder.mustOpen("s", followingRequest)
+			owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { followingRequest(r); withPriority(90)(r) })
+		},
+		"next open after an outage": func(holder, owner *testNode) {
+			holder.Tiers.Drop(holder.tc.NamespaceID, chain(chainA, 10, 1))
+			owner.mustRetain("s", 90)
+			time.Sleep(2 * time.Minute)
+			holder.writePages(chain(chainA, 10, 1), 10)
+			owner.mustOpen("s", nil)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFollowedSession(t, func(t *testing.T, holder, owner *testNode) {
+				gain(holder, owner)
+				time.Sleep(10 * time.Second)
+				if got := owner.countWithPriority(90); got != followedBlocks {
+					t.Errorf("%d of %d blocks have the priority on the owner", got, followedBlocks)
+				}
+			})
+		})
+	}
+}
+
+func TestLateMirrorHasTwoCopies(t *testing.T) {
+	t.Parallel()
+	withFollowedSession(t, func(t *testing.T, _, owner *testNode) {
+		owner.mustOpen("s", withMirror)
+		backup := owner.awaitMirror(followedBlocks)
+		if owner.countOwned() != followedBlocks || backup.countOwned() != followedBlocks {
+			t.Errorf("without a lag, the owner has %d blocks and the backup %d", owner.countOwned(), backup.countOwned())
+		}
+
+		// The owner's copy counts as much as the backup's.
+		owner.Tiers.Drop(owner.tc.NamespaceID, chain(chainA, 30, 1))
+		time.Sleep(2 * mirrorProbeInterval)
+		if lag := owner.getSession("s").GetMirrorLagBlocks(); lag != 10 {
+			t.Errorf("the lag is %d after the owner has lost the tenth block from the end", lag)
+		}
+	})
+}
+
+func TestMirrorLagsUntilALostBlockIsSavedAgain(t *testing.T) {
+	t.Parallel()
+	withFollowedSession(t, func(t *testing.T, holder, owner *testNode) {
+		holder.Tiers.Drop(holder.tc.NamespaceID, chain(chainA, 30, 1))
+		owner.mustOpen("s", withMirror)
+		time.Sleep(90 * time.Second)
+		if lag := owner.getSession("s").GetMirrorLagBlocks(); lag != 10 {
+			t.Errorf("the lag is %d, although no node has the tenth block from the end", lag)
+		}
+
+		owner.writeAndAppend("s", chainA, 30, 11)
+		if got := owner.awaitMirror(followedBlocks + 1).countOwned(); got != followedBlocks+1 {
+			t.Errorf("the backup has %d blocks", got)
+		}
+	})
+}
+
+func TestOperatorsMigrationCopiesScatteredPages(t *testing.T) {
+	t.Parallel()
+	withFollowedSession(t, func(t *testing.T, _, owner *testNode) {
+		time.Sleep(2 * time.Second) // for the claims
+		target := owner.tc.Nodes[2]
+		if owner.mustMigrate("s", target); target.countOwned() != followedBlocks {
+			t.Errorf("the target has %d of %d blocks", target.countOwned(), followedBlocks)
+		}
+	})
+}
+
+// A session shares a system prompt whose priority is higher than its own.
+func TestSessionsOnlyRaisePriorities(t *testing.T) {
+	t.Parallel()
+	const promptBlocks, blocks = 8, 12
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		expect := func(step string, m *testNode, promptPriority, ownPriority int) {
+			t.Helper()
+			time.Sleep(2 * time.Second)
+			prompt, own := m.countWithPriority(promptPriority), m.countWithPriority(ownPriority)
+			if prompt != promptBlocks || own != blocks-promptBlocks {
+				t.Errorf("after %s, %d blocks have priority %d and %d have %d", step, prompt, promptPriority, own, ownPriority)
+			}
+		}
+
+		prompt := chain(chainA, 0, promptBlocks)
+		source.writePages(prompt, 0)
+		source.Tiers.Retain(tc.NamespaceID, prompt, paging.Retention{Priority: 100}, tier.RetainReplace)
+		source.mustOpen("s", withPriority(20))
+		source.writeAndAppend("s", chainA, 0, blocks-1)
+		source.mustOpen("s", withPriority(10))
+		source.writeAndAppend("s", chainA, blocks-1, 1)
+		expect("an open with a lower priority", source, 100, 20)
+
+		source.mustMigrate("s", target)
+		expect("a departure", source, 100, 20)
+		target.mustOpen("s", nil)
+		expect("an arrival", target, 100, 20)
+		source.closeSession("s")
+		expect("a close", target, 100, 20)
+
+		target.mustOpen("other", nil)
+		target.writeAndAppend("other", chainA, 0, promptBlocks)
+		target.mustRetain("other", 5)
+		expect("RetainSession", target, 5, 20)
+	})
+}
