@@ -72,7 +72,7 @@ class SessionInfo:
     tokens: int
     # Whether `migrate_here` leaves it on its owner. Set by `pin=True`, `migrate`, a drain or a rebalance.
     pinned: bool
-    # Trailing blocks that the backup node of a mirrored session may lack. None if unknown or not mirrored.
+    # Trailing blocks of a mirrored session that may lack one of their copies. None if unknown or not mirrored.
     mirror_lag_blocks: int | None = None
 
 

@@ -47,6 +47,7 @@ def test_ignored_fields_are_counted_and_logged_once(
     policy, ignored = new_policy(**settings)
     for _ in range(3):
         assert policy.session_params(fields) == want
+        assert policy.is_plain(fields) == (want is None or want.is_plain)
     assert len(ignored) == 3 * want_ignored
     assert caplog.text.count("trust_requests is off") == want_ignored
 

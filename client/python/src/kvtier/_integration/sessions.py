@@ -33,7 +33,7 @@ from kvtier.errors import (
     UnavailableError,
 )
 from kvtier.session import Session, append_session, close_session, session_info
-from kvtier.types import LOW_VALUE, MAX_CALL_BLOCKS, Namespace, Retention
+from kvtier.types import LOW_VALUE, MAX_CALL_BLOCKS, Namespace, RetainMode, Retention
 
 log = logging.getLogger("kvtier")
 
@@ -63,6 +63,15 @@ class SessionParams:
     retention: Retention | None = None
     migrate_here: bool = True  # migrate the session to this node unless it is pinned to another
     mirror: bool = False  # keep a second copy of the pages on another node
+
+    @property
+    def priority(self) -> int:
+        return self.retention.priority if self.retention is not None else 0
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the blocks are cached like any others. A priority or a mirror needs them on the engine's node."""
+        return self.priority == 0 and not (self.mirror and self.session)
 
     @classmethod
     def parse(cls, value: Any) -> SessionParams | None:
@@ -152,6 +161,11 @@ class SessionRequest:
         self._hashes: list[bytes] = []  # this request's saved blocks
         self._ended = False
 
+    @property
+    def is_plain(self) -> bool:
+        """As in SessionParams. It also covers the session's concurrent requests."""
+        return self._tracked.params.is_plain
+
     def saved(self, first: int, hashes: Sequence[bytes]) -> None:
         """Record saved blocks, starting at block index `first`, without blocking.
 
@@ -225,7 +239,9 @@ class SessionTracker:
                     return None
                 tracked = self._sessions_in_use[key] = _TrackedSession(params, list(hashes[:MAX_CALL_BLOCKS]))
 
-            retention = params.retention or tracked.params.retention
+            # As on the node, a request never lowers its session's priority.
+            keeps_retention = params.retention is None or params.priority < tracked.params.priority
+            retention = tracked.params.retention if keeps_retention else params.retention
             tracked.params = replace(tracked.params, retention=retention, mirror=tracked.params.mirror or params.mirror)
             tracked.active_requests += 1
         self.schedule(tracked)
@@ -482,7 +498,8 @@ class SessionTracker:
     def _retain(self, hashes: list[bytes], retention: Retention) -> None:
         try:
             for block_idx in range(0, len(hashes), _RETAIN_BATCH):
-                self._client.retain(self._namespace(), hashes[block_idx : block_idx + _RETAIN_BATCH], retention)
+                batch = hashes[block_idx : block_idx + _RETAIN_BATCH]
+                self._client.retain(self._namespace(), batch, retention, mode=RetainMode.RAISE)
         except KvtierError as e:
             log_failure("retain", e)
 

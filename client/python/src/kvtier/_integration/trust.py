@@ -14,6 +14,7 @@ from typing import Any
 
 from kvtier._integration.sessions import SessionParams
 from kvtier._integration.settings import Options
+from kvtier.errors import InvalidError
 from kvtier.types import Retention
 
 log = logging.getLogger("kvtier")
@@ -76,16 +77,28 @@ class RequestPolicy:
         Raises:
             InvalidError: The field is malformed.
         """
+        asked = self._parse(fields, default_session)
+        if asked is None or self._settings.trust_requests:
+            return asked
+        return self._restrict(asked, has_ttl="ttl" in (fields or {}))
+
+    def is_plain(self, fields: Any, default_session: str = "") -> bool:
+        """Return whether a request gets neither a priority nor a mirror. Unlike session_params, it reports nothing."""
+        try:
+            asked = self._parse(fields, default_session)
+        except InvalidError:
+            return True
+        if asked is not None and not self._settings.trust_requests:
+            asked = replace(asked, retention=None, mirror=asked.mirror and self._settings.mirror_sessions)
+        return asked is None or asked.is_plain
+
+    def _parse(self, fields: Any, default_session: str) -> SessionParams | None:
         defaults: dict[str, Any] = {"mirror": self._settings.mirror_sessions}
         if default_session:  # clients never close such a session
             defaults |= {"session": default_session, "ttl": self._settings.session_ttl}
         if isinstance(fields, dict | None):
             fields = defaults | (fields or {})
-
-        asked = SessionParams.parse(fields)
-        if asked is None or self._settings.trust_requests:
-            return asked
-        return self._restrict(asked, has_ttl="ttl" in fields)
+        return SessionParams.parse(fields)
 
     def _restrict(self, asked: SessionParams, has_ttl: bool) -> SessionParams | None:
         """Return the part of its parameters that an untrusted request gets."""

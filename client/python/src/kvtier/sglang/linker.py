@@ -302,6 +302,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             rank=pools.rank,
             checks_nan=checks_nan,
             offers_prefix=not is_exclusive,
+            is_plain=lambda chain: self._policy.is_plain(_session_fields(chain), chain.session),
             record_ready=self.record_transfer_ready,
             on_saved=lambda chain, hashes: self._record(self._session_of(chain), hashes),
         )
@@ -524,10 +525,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         return self._request_params[chain.request]
 
     def _parse_session(self, chain: callers.Chain) -> SessionParams | None:
-        given = chain.fields if isinstance(chain.fields, dict) else {}
-        fields = {name: given[name] for name in _SESSION_FIELDS if name in given}
         try:
-            return self._policy.session_params(fields, chain.session)
+            return self._policy.session_params(_session_fields(chain), chain.session)
         except InvalidError as e:
             log_failure("opening a session", e)
             return None
@@ -592,6 +591,11 @@ def _usable_blocks(chain: callers.Chain) -> int:
     if chain.request is None:
         return len(chain.keys)
     return int(max(max_hit_tokens(chain.request, chain.cache) // chain.cache.page_size, chain.first))
+
+
+def _session_fields(chain: callers.Chain) -> dict[str, Any]:
+    given = chain.fields if isinstance(chain.fields, dict) else {}
+    return {name: given[name] for name in _SESSION_FIELDS if name in given}
 
 
 def _keys_of(transfers: list[Any]) -> list[str]:

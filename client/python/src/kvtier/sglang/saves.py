@@ -71,6 +71,7 @@ class Saves:
         rank: int,
         checks_nan: bool,
         offers_prefix: bool,
+        is_plain: Callable[[Chain], bool],
         record_ready: Callable[[], Any],
         on_saved: Callable[[Chain, bytes], None],
     ) -> None:
@@ -82,6 +83,7 @@ class Saves:
             rank: Rank 0 reports faults for all.
             checks_nan: The ranks exchange their findings after a failed save.
             offers_prefix: Each request saves the full-attention pages that it has found in SGLang's cache again.
+            is_plain: Tells whether a chain's request has neither a priority nor a mirror. All ranks must agree.
             record_ready: Returns SGLang's TransferReady for a save that begins now.
             on_saved: Gets the chain and hashes of each successful save that SGLang has asked for.
         """
@@ -90,6 +92,7 @@ class Saves:
         self._rank = rank
         self._checks_nan = checks_nan
         self._offers_prefix = offers_prefix
+        self._is_plain = is_plain
         self._record_ready = record_ready
         self._on_saved = on_saved
 
@@ -111,7 +114,7 @@ class Saves:
         except Exception as e:  # only this rank may have failed, so it must still queue the request's saves
             log_failure("save", e)
             began_after = 0
-        return Permit(began_after, low_value_retention(chain.fields), local=bool(chain.session))
+        return Permit(began_after, low_value_retention(chain.fields), local=not self._is_plain(chain))
 
     def clean_blocks(self, chain_keys: list[str]) -> int:
         """Return how many blocks of a chain precede every NaN that the ranks have found in SGLang's cache."""
@@ -174,7 +177,8 @@ class Saves:
         last = path.spans[-1]
         self._advance(request, last.end)
 
-        if self._offers_prefix:
+        # A priority or a mirror needs the whole chain on the node, including the pages that only this engine holds.
+        if self._offers_prefix or permit.local:
             self._repeat(path, last, [path.attention(first, last), *path.resume_pages(last)], permit, request)
         elif all(map(path.is_saved, path.spans)):  # otherwise the state could follow a NaN that no save has seen
             self._repeat(path, last, path.resume_pages(last), permit, request)

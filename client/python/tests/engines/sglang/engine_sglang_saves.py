@@ -225,6 +225,19 @@ def test_new_pages_do_not_lie_behind_a_gap_after_a_restart(run: Run, model: str,
     assert run(scenario, model, exclusive) == [45, 25]
 
 
+@each_model
+@pytest.mark.parametrize("fields", [{}, {"mirror": True}, {"priority": 10}], ids=str)
+def test_only_a_priority_or_mirror_duplicates_what_an_exclusive_engine_holds(run: Run, model: str, fields: Any) -> None:
+    def scenario(server: Server) -> int:
+        server.hit(text(1, 20), session="chat")
+        server.restart_node()  # like an eviction of all that the engine holds
+        conversation = text(1, 20) + text(2, 10)
+        assert server.hit(conversation, session="chat", custom_params={"kvtier": fields}) == 20
+        return server.stored(conversation)
+
+    assert run(scenario, model, True, ranks=2, trust_requests=True) == (30 if fields else 0)
+
+
 def test_prefix_is_offered_once_per_request_and_not_copied(run: Run, node: Node) -> None:
     def scenario(server: Server) -> list[int]:
         server.hit(SYSTEM)

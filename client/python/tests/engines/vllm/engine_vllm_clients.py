@@ -12,7 +12,7 @@ from engine_vllm_sim import Layer, SimulatedEngine
 from engine_vllm_stepped import start_session_node
 from hostile_fields import FORGERY, HINT, ODD_VALUES, TICKET, assert_not_forged, fuzzed, transfer_params
 from launcher import Node, Nodes
-from test_session_tracker import block_priorities, find_session, session_terms
+from test_session_tracker import block_priorities, find_session, session_terms, start_two_nodes
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
@@ -49,6 +49,22 @@ def test_session_opens_on_the_operators_terms(start: Start, nodes: Nodes, vllm_l
     assert engine.params["0"]["kvtier_handover"]["blocks"] == 3
     assert engine.metric("ignored_fields") == (0 if trusted else 10)
     assert vllm_log.text.count("trust_requests is off") == (0 if trusted else 5)
+
+
+@pytest.mark.parametrize("fields", [{}, {"mirror": True}, {"priority": 10}], ids=str)
+def test_only_a_priority_or_mirror_duplicates_a_peers_blocks(start: Start, nodes: Nodes, fields: Any) -> None:
+    first, second = start_two_nodes(nodes)
+    here, there = start(first), start(second, trust_requests=True)
+    there.run(prompt(100), new=1, params={"kvtier": {"store": False}})  # so that only its own cache has the prompt
+    here.run(prompt(100), new=1)
+    client, ns = there.connector_scheduler.link.client, there.connector_scheduler.link.namespace()
+    for block in block_priorities(first):
+        eventually("a claim", lambda block=block: client.lookup(ns, [bytes.fromhex(block)]).usable_blocks == 1)
+
+    there.add(prompt(100), 1, {"kvtier": {"session": "chat"} | fields})
+    there.drain()
+    eventually("the appends", lambda: getattr(find_session(client, "chat"), "blocks", 0) == 3)
+    assert len(block_priorities(second)) == (3 if fields else 0)
 
 
 def serve_all(engine: SimulatedEngine, cases: list[dict[str, Any]]) -> None:
