@@ -340,6 +340,17 @@ func (ns *namespace) usablePrefix(blocks int, holders [][]paging.PartSet) int {
 	})
 }
 
+// hasAttentionPages reports whether a chain is complete apart from its windows or states.
+func (ns *namespace) hasAttentionPages(held []paging.PartSet) bool {
+	attention := ns.Layout.AllParts().Minus(ns.Layout.TrailingParts())
+	for i, parts := range held {
+		if !parts.Contains(ns.Layout.NeededParts(len(held), i, attention)) {
+			return false
+		}
+	}
+	return true
+}
+
 // storedParts returns the pages that the node has of each block.
 func (p *process) storedParts(ns *namespace, hashes []paging.BlockHash) []paging.PartSet {
 	stored, _, err := p.inside.Hierarchy.StoredParts(ns.id, hashes, ns.Layout.AllParts())
@@ -542,6 +553,7 @@ func (w *world) checkHealed() {
 		w.await("session-stuck", func() error { return w.appendTo(s) })
 		w.await("migration-ends", func() error { return w.checkSessionIsActive(s) })
 		w.await("session-hashes", func() error { return w.checkHashes(s) })
+		w.await("priority", func() error { return w.checkPriority(s) })
 		if !w.awaitMirror(s) {
 			laggingMirrors = append(laggingMirrors, s)
 		}
@@ -628,6 +640,50 @@ func (w *world) checkHashes(s *session) error {
 	return nil
 }
 
+// ownedParts returns the pages that the node has of each block, without borrowed copies, on which nothing may rely;
+// see ADR 37.
+func (p *process) ownedParts(q *prompt) []paging.PartSet {
+	hashes := q.hashes(q.blocks)
+	held := make([]paging.PartSet, q.blocks)
+	p.inside.Hierarchy.ScanBlocks(func(block tier.BlockState) {
+		if i := slices.Index(hashes, block.ID.Hash); i >= 0 && block.ID.Namespace == q.ns.id {
+			held[i] = block.Parts
+		}
+	})
+	return held
+}
+
+// checkPriority: the blocks that a session's owner has carry its priority. Unless the owner is full, it has the longest
+// prefix that the nodes hold together.
+func (w *world) checkPriority(s *session) error {
+	if s.priority == 0 {
+		return nil
+	}
+	q, owner := s.prompt, s.owner.process
+	var holders [][]paging.PartSet
+	for _, p := range w.serving() {
+		holders = append(holders, p.ownedParts(q))
+	}
+	owned := owner.ownedParts(q)
+	usable, usableOnOwner := q.ns.usablePrefix(q.blocks, holders), q.ns.usablePrefix(q.blocks, [][]paging.PartSet{owned})
+
+	// A purge or a disk fault may delete pages that the owner has already gathered.
+	mayHaveLostPages := owner.isFullFor(q.ns.Tenant) || w.mayBePurged(q.ns, s.created) || len(w.diskFaults(s.created)) > 0
+	if usableOnOwner < usable && !mayHaveLostPages {
+		return fmt.Errorf("%s has %d usable blocks of %s, and all nodes together %d", owner, usableOnOwner, s.name, usable)
+	}
+
+	hashes := q.hashes(usableOnOwner)
+	settings, err := owner.inside.Hierarchy.Settings(q.ns.id, hashes)
+	settings = slices.DeleteFunc(settings, func(b tier.BlockSettings) bool { return int(b.Retention.Priority) < s.priority })
+	stored := slices.DeleteFunc(owned[:usableOnOwner], paging.PartSet.IsEmpty)
+	if len(settings) < len(stored) {
+		return fmt.Errorf("%d of %d blocks of %s have its priority on %s", len(settings), len(stored), s.name, owner)
+	}
+	w.count("session with its priority", err)
+	return err
+}
+
 var errBackupLostPages = errors.New("a purge or a disk fault explains the reported lag")
 
 // awaitMirror waits until checkMirror passes. It returns false if the backup has lost pages to a purge or a disk fault.
@@ -662,7 +718,7 @@ func (w *world) checkMirrorsRecover(sessions []*session) {
 	}
 }
 
-// checkMirror: a mirrored session's backup has the pages that its owner has, or the session reports a lag.
+// checkMirror: a mirrored session has two complete copies, or reports a lag.
 func (w *world) checkMirror(s *session) error {
 	if !s.isMirrored || len(w.caching()) == 1 {
 		return nil
@@ -675,20 +731,26 @@ func (w *world) checkMirror(s *session) error {
 
 	info := answer.GetSession()
 	usable, isFull, hadBadReads := map[string]int{}, map[string]bool{}, map[string]bool{}
+	hasAllBlocks := map[string]bool{}
 	for _, p := range w.serving() {
 		hadDiskFault := len(w.diskFaults(s.created).on(p.machine)) > 0
 		hadBadReads[p.name] = hadDiskFault && p.inside.Hierarchy.Metrics().DroppedCopies > 0
 		isFull[p.name] = p.isFullFor(q.ns.Tenant)
-		usable[p.name] = q.ns.usablePrefix(q.blocks, [][]paging.PartSet{p.storedParts(q.ns, q.hashes(q.blocks))})
+		owned := p.ownedParts(q)
+		usable[p.name] = q.ns.usablePrefix(q.blocks, [][]paging.PartSet{owned})
+		hasAllBlocks[p.name] = q.ns.hasAttentionPages(owned)
 	}
+	owner, backup := info.GetOwnerName(), info.GetBackupName()
 	switch {
-	case usable[info.GetBackupName()] == q.blocks:
+	case usable[owner] == q.blocks && usable[backup] == q.blocks:
 		w.count("complete mirror", nil)
-	case usable[info.GetOwnerName()] < q.blocks:
-		w.count("mirror whose owner lacks pages too", nil)
-	case info.GetMirrorLagBlocks() > 0 && isFull[info.GetBackupName()]:
+	case usable[owner] < q.blocks && info.GetMirrorLagBlocks() > 0:
+		w.count("mirror that reports the lag of its owner", nil)
+	case usable[owner] < q.blocks && hasAllBlocks[owner] && hasAllBlocks[backup]:
+		w.count("mirror whose last window was not saved", nil)
+	case info.GetMirrorLagBlocks() > 0 && isFull[backup]:
 		w.count("mirror that reports the lag of a full backup", nil)
-	case info.GetMirrorLagBlocks() > 0 && (s.metPurge || hadBadReads[info.GetBackupName()]):
+	case info.GetMirrorLagBlocks() > 0 && (s.metPurge || hadBadReads[backup]):
 		return fmt.Errorf("%s has usable blocks %v: %w", q, usable, errBackupLostPages)
 	default:
 		return fmt.Errorf("%s has usable blocks %v: %v", q, usable, info)
@@ -713,17 +775,9 @@ func (w *world) checkGrantHits(g *grant) error {
 
 // checkHitsWhatPeersHold: a node hits the longest prefix that the nodes in service hold together.
 func (w *world) checkHitsWhatPeersHold(p *process, q *prompt) error {
-	hashes := q.hashes(q.blocks)
 	var holders [][]paging.PartSet
 	for _, holder := range w.serving() {
-		// The scan leaves out borrowed copies, which no peer may rely on; see ADR 37.
-		held := make([]paging.PartSet, q.blocks)
-		holder.inside.Hierarchy.ScanBlocks(func(block tier.BlockState) {
-			if i := slices.Index(hashes, block.ID.Hash); i >= 0 && block.ID.Namespace == q.ns.id {
-				held[i] = block.Parts
-			}
-		})
-		holders = append(holders, held)
+		holders = append(holders, holder.ownedParts(q))
 	}
 	if usable := q.ns.usablePrefix(q.blocks, holders); usable > 0 {
 		return p.load(q, usable)

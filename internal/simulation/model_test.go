@@ -154,7 +154,9 @@ type grant struct {
 type session struct {
 	prompt     *prompt // its length is what the cluster has acknowledged
 	name       string
-	isMirrored bool
+	isMirrored bool // the engine asks for that when it opens the session; likewise for priority
+	priority   int
+	follows    bool // its requests reach any node, and ask the session to follow them
 	isBusy     bool // an engine is appending
 	created    time.Time
 

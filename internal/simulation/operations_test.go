@@ -33,6 +33,7 @@ var engineOperations = []operation{
 	{"append", appendTurn},
 	{"append", appendTurn},
 	{"evict", evictPrompt},
+	{"protect", protectSession},
 }
 
 var operatorOperations = []operation{
@@ -226,7 +227,9 @@ func (p *process) grant(q *prompt, lifetime time.Duration) error {
 
 func appendTurn(w *world) error {
 	if ns := pick(w.namespaces...); len(w.sessions) < maxSessions && ns.Tenant != agedTenant {
-		w.sessions = append(w.sessions, newSession(ns))
+		s := newSession(ns)
+		s.follows = oneIn(2)
+		w.sessions = append(w.sessions, s)
 	}
 	if len(w.sessions) == 0 {
 		return errSkipped
@@ -234,10 +237,42 @@ func appendTurn(w *world) error {
 	return w.appendTo(pick(w.sessions...))
 }
 
+// protectSession gives a session that has been in use a mirror or a higher priority. It does so rarely, so that some
+// sessions stay plain.
+func protectSession(w *world) error {
+	if len(w.sessions) == 0 || !oneIn(8) {
+		return errSkipped
+	}
+	s := pick(w.sessions...)
+	if s.isBusy {
+		return errSkipped
+	}
+	if oneIn(2) {
+		s.isMirrored = true
+		return w.appendTo(s)
+	}
+
+	s.priority = min(s.priority+10, 100)
+	if oneIn(2) {
+		return w.appendTo(s)
+	}
+	return w.retain(s)
+}
+
+// retain sets the session's priority as an operator does.
+func (w *world) retain(s *session) error {
+	w.logf("give %s the priority %d", s.name, s.priority)
+	return w.anyProcess().admin.RetainSession(w.within(sessionTimeout), s.prompt.ns.Tenant, s.name, *s.retention())
+}
+
+func (s *session) retention() *client.Retention {
+	return &client.Retention{Priority: uint8(s.priority)}
+}
+
 // route returns the session's owner as some node knows it. Like a stale router, it sometimes returns another node.
 func (w *world) route(s *session) *process {
 	via := w.anyCache()
-	if record := via.sessionRecord(s); record != nil && !oneIn(8) {
+	if record := via.sessionRecord(s); record != nil && !s.follows && !oneIn(8) {
 		for _, p := range w.caching() {
 			if p.isOwner(record) {
 				return p
@@ -247,21 +282,25 @@ func (w *world) route(s *session) *process {
 	return via
 }
 
-// appendTo opens a session, saves another turn and appends it.
-func (w *world) appendTo(s *session) error {
+func (w *world) appendTo(s *session) error { return w.appendAt(w.route(s), s) }
+
+// appendAt opens a session, saves another turn and appends it.
+func (w *world) appendAt(p *process, s *session) error {
 	if s.isBusy {
 		return errSkipped
 	}
 	s.isBusy = true
 	defer func() { s.isBusy = false }()
 
-	p, q := w.route(s), s.prompt
+	q := s.prompt
 	began := time.Now()
 	engine, err := p.engine(q.ns)
 	if err != nil {
 		return err
 	}
-	options := client.SessionOptions{Name: s.name, Namespace: q.ns.id, Mirror: s.isMirrored}
+	options := client.SessionOptions{
+		Name: s.name, Namespace: q.ns.id, Mirror: s.isMirrored, Retention: s.retention(), MigrateHere: s.follows,
+	}
 	handle, err := engine.OpenSession(w.within(sessionTimeout), options)
 	if errors.Is(err, paging.ErrLost) {
 		w.checkSessionLength(s, 0)

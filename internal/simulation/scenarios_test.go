@@ -3,6 +3,7 @@
 package simulation
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -37,6 +38,7 @@ var scenarios = map[string]func(*world){
 	"hung-disk":              loadFromHungDisk,
 	"new-node-cut-off":       grantBeforeJoining,
 	"backup-misses-purge":    mirrorDuringPurge,
+	"late-protection":        protectFollowedSessions,
 	"scale-in":               scaleIn,
 	"scale-away":             scaleAwayAndReturn,
 	"scale-to-zero":          scaleToZero,
@@ -70,6 +72,7 @@ var plantedBugs = []plantedBug{
 	{"skip-disk-checksum", randomScenario, "wrong-page"},
 	{"drop-claim-releases", randomScenario, "claims"},
 	{"mirror-copies-nothing", randomScenario, "mirror"},
+	{"gather-nothing", "late-protection", "priority"},
 	{"backup-drops-hashes", "rolling-wipe", "session-lost"},
 	{"grant-while-stopping", "drain-beside-shutdown", "grant-lost"},
 	{"drain-ignores-quorum", "repeated-drain", "unsafe-stop"},
@@ -278,6 +281,54 @@ func mirrorDuringPurge(w *world) {
 	mirrorTurn()
 	repair()
 	purging.Wait()
+}
+
+// protectFollowedSessions lets plain sessions visit the nodes in turn, which must copy no page. Then one gains a priority
+// and another a mirror, whose pages must survive the loss of either copy.
+func protectFollowedSessions(w *world) {
+	w.form(shape{machines: 3})
+	for range 2 {
+		s := newSession(pick(w.namespaces[0], w.namespaces[3])) // the main tenant's two models
+		s.isMirrored, s.follows = false, true
+		w.sessions = append(w.sessions, s)
+		for _, m := range w.fleet {
+			w.await("session-stuck", func() error { return w.appendAt(m.process, s) })
+		}
+	}
+	for _, p := range w.caching() {
+		if pages := p.inside.Hierarchy.Metrics().RemotePages; pages > 0 {
+			w.fail("scenario", "%d pages have followed plain sessions to %s", pages, p)
+		}
+	}
+
+	prioritized, mirrored := w.sessions[0], w.sessions[1]
+	prioritized.priority = 90
+	w.expect(w.retain(prioritized))
+	w.await("priority", func() error { return w.checkPriority(prioritized) })
+
+	mirrored.isMirrored = true
+	w.expect(w.appendAt(mirrored.owner.process, mirrored))
+	var info *kvtierv1.SessionInfo
+	w.await("mirror", func() error {
+		info = must(w.anyProcess().admin.Session(w.ctx, mainTenant, mirrored.name)).GetSession()
+		if info.MirrorLagBlocks == nil || info.GetMirrorLagBlocks() > 0 {
+			return fmt.Errorf("still behind: %v", info)
+		}
+		return nil
+	})
+
+	// Only one copy is left, because the third node has a part of the chain too.
+	survivor := pick(info.GetOwnerName(), info.GetBackupName())
+	for _, m := range w.fleet {
+		if m.name != survivor {
+			defer w.inject(isolateFault, m)()
+		}
+	}
+	for _, p := range w.caching() {
+		if p.name == survivor {
+			w.expect(p.load(mirrored.prompt, mirrored.prompt.blocks))
+		}
+	}
 }
 
 // drainAfterRestart starts each drain as soon as the cluster is healthy after a restart. By then, the other node has

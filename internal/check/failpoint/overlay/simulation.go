@@ -214,8 +214,13 @@ var plantedBugs = []patch{
 	},
 	{
 		file:        "server/sessions/mirror.go",
-		anchor:      "node ids.NodeID, from, to uint64) error {",
+		anchor:      "from uint64,\n\thashes []paging.BlockHash,\n) error {",
 		replacement: `$0 if failpoint.On("mirror-copies-nothing") { return nil }`,
+	},
+	{
+		file:        "tier/refetch.go",
+		anchor:      "r, err := h.startGather(ns, first, hashes, mirrored)",
+		replacement: `if failpoint.On("gather-nothing") { hashes = nil }; $0`,
 	},
 	{
 		file:        "server/cluster/transport/link.go",
