@@ -732,6 +732,7 @@ func (w *world) checkMirror(s *session) error {
 	info := answer.GetSession()
 	usable, isFull, hadBadReads := map[string]int{}, map[string]bool{}, map[string]bool{}
 	hasAllBlocks := map[string]bool{}
+	var holders [][]paging.PartSet
 	for _, p := range w.serving() {
 		hadDiskFault := len(w.diskFaults(s.created).on(p.machine)) > 0
 		hadBadReads[p.name] = hadDiskFault && p.inside.Hierarchy.Metrics().DroppedCopies > 0
@@ -739,18 +740,24 @@ func (w *world) checkMirror(s *session) error {
 		owned := p.ownedParts(q)
 		usable[p.name] = q.ns.usablePrefix(q.blocks, [][]paging.PartSet{owned})
 		hasAllBlocks[p.name] = q.ns.hasAttentionPages(owned)
+		holders = append(holders, owned)
 	}
 	owner, backup := info.GetOwnerName(), info.GetBackupName()
+	isLost := q.ns.usablePrefix(q.blocks, holders) < q.blocks
+	incomplete := backup
+	if usable[owner] < q.blocks {
+		incomplete = owner
+	}
 	switch {
 	case usable[owner] == q.blocks && usable[backup] == q.blocks:
 		w.count("complete mirror", nil)
-	case usable[owner] < q.blocks && info.GetMirrorLagBlocks() > 0:
-		w.count("mirror that reports the lag of its owner", nil)
-	case usable[owner] < q.blocks && hasAllBlocks[owner] && hasAllBlocks[backup]:
+	case isLost && info.GetMirrorLagBlocks() > 0:
+		w.count("mirror that reports pages that no node has", nil)
+	case isLost && hasAllBlocks[owner] && hasAllBlocks[backup]:
 		w.count("mirror whose last window was not saved", nil)
-	case info.GetMirrorLagBlocks() > 0 && isFull[backup]:
-		w.count("mirror that reports the lag of a full backup", nil)
-	case info.GetMirrorLagBlocks() > 0 && (s.metPurge || hadBadReads[backup]):
+	case info.GetMirrorLagBlocks() > 0 && isFull[incomplete]:
+		w.count("mirror that reports the lag of a full node", nil)
+	case info.GetMirrorLagBlocks() > 0 && (s.metPurge || hadBadReads[incomplete]):
 		return fmt.Errorf("%s has usable blocks %v: %w", q, usable, errBackupLostPages)
 	default:
 		return fmt.Errorf("%s has usable blocks %v: %v", q, usable, info)

@@ -229,10 +229,10 @@ def test_new_pages_do_not_lie_behind_a_gap_after_a_restart(run: Run, model: str,
 @pytest.mark.parametrize("fields", [{}, {"mirror": True}, {"priority": 10}], ids=str)
 def test_only_a_priority_or_mirror_duplicates_what_an_exclusive_engine_holds(run: Run, model: str, fields: Any) -> None:
     def scenario(server: Server) -> int:
-        server.hit(text(1, 20), session="chat")
+        server.hit(text(1, 20), session_id="chat")
         server.restart_node()  # like an eviction of all that the engine holds
         conversation = text(1, 20) + text(2, 10)
-        assert server.hit(conversation, session="chat", custom_params={"kvtier": fields}) == 20
+        assert server.hit(conversation, session_id="chat", custom_params={"kvtier": fields}) == 20
         return server.stored(conversation)
 
     assert run(scenario, model, True, ranks=2, trust_requests=True) == (30 if fields else 0)
