@@ -34,11 +34,26 @@ def accepts_connections(address: str) -> bool:
         return probe.connect_ex((host, int(port))) == 0
 
 
-def site_config(model: str, nodes: list[str], engines: list[str], token: str = "") -> str:
-    """Return deploy/nginx.conf with its placeholders filled in. nodes and engines are host:port lists."""
+def site_config(model: str, nodes: list[str], engines: list[str], token: str = "", certs: Path | None = None) -> str:
+    """Return deploy/nginx.conf with its placeholders filled in.
+
+    Args:
+        model: The name to look up.
+        nodes: The host:port of each node's router API.
+        engines: The host:port of each fallback engine.
+        token: The tenant's token, if the nodes need one.
+        certs: The directory with the proxy's certificate. Without it, nodes must be plain HTTP ports.
+    """
     site = (_ROOT / "deploy" / "nginx.conf").read_text()
-    for port, addresses in ((7445, nodes), (8000, engines)):
-        site = re.sub(rf"(\s+server 10\S+:{port};)+", "".join(f" server {each};" for each in addresses), site)
+    for port, addresses in ((7447, nodes), (8000, engines)):
+        site = re.sub(rf"(\s+server 10\S+:{port};)+", "".join(f"\nserver {each};" for each in addresses), site)
+
+    if certs is None:
+        site = re.sub(r"proxy_ssl_.*", "", site).replace("https://kvtier_nodes", "http://kvtier_nodes")
+    else:
+        site = site.replace("/etc/kvtier", str(certs))
+    if token:
+        site = site.replace("# proxy_set_header Authorization", "proxy_set_header Authorization")
     return site.replace("TOKEN", token).replace("MODEL", urllib.parse.quote(model))
 
 

@@ -19,11 +19,6 @@ import (
 var buildDir string
 
 func TestMain(m *testing.M) {
-	if filepath.Base(os.Args[0]) == "vllm" {
-		fmt.Fprintln(os.Stderr, serveAsVLLM())
-		os.Exit(1)
-	}
-
 	code := m.Run()
 	if buildDir != "" {
 		os.RemoveAll(buildDir)

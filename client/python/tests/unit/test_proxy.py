@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 import http.server
 import json
-import re
 import subprocess
 import sys
 import threading
@@ -14,7 +14,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from conftest import LAYOUT, assert_pages, eventually, local_client, query_errors
@@ -36,17 +36,34 @@ HASHES = [bytes([i]).ljust(31, b"\0") + bytes([i]) for i in range(1, 13)]  # an 
 BODY = b"prompt " * 300_000  # exceeds nginx's default limit and its memory buffer
 
 
+class Echo(NamedTuple):
+    """An engine's name, and a summary of the request that it received."""
+
+    engine: str
+    is_routed: bool  # the lookup chose the engine, and not the fallback
+    path: str
+    is_intact: bool
+    session: str | None
+    authorization: str | None
+
+
 class EchoHandler(http.server.BaseHTTPRequestHandler):
-    """Responds with the engine's name and a summary of the request that it received."""
+    """Responds with an Echo."""
 
     server: EchoEngine
 
     def do_POST(self) -> None:
-        intact = self.rfile.read(int(self.headers["Content-Length"])) == BODY
-        received = [self.path, intact, self.headers["X-Session-ID"], self.headers["Authorization"]]
+        echo = Echo(
+            engine=self.server.name,
+            is_routed=self.headers["Host"] == self.server.address,
+            path=self.path,
+            is_intact=self.rfile.read(int(self.headers["Content-Length"])) == BODY,
+            session=self.headers["X-Session-ID"],
+            authorization=self.headers["Authorization"],
+        )
         self.send_response(self.server.status)
         self.end_headers()
-        self.wfile.write(json.dumps([self.server.name, received]).encode())
+        self.wfile.write(json.dumps(echo).encode())
 
     def log_message(self, *_: Any) -> None:
         pass
@@ -104,20 +121,31 @@ def proxy(engines: list[EchoEngine], stack: contextlib.ExitStack, tmp_path: Path
     return stack.enter_context(contextlib.closing(Proxy(tmp_path, nginx_site_for(engines))))
 
 
-def send(proxy: Proxy, session: str | None = "talk", header: str = "X-Session-ID") -> str:
-    """Return the engine that served a request, which must succeed and arrive unchanged."""
+def post(proxy: Proxy, headers: dict[str, str], body: bytes = b"{}") -> Echo:
+    with urllib.request.urlopen(urllib.request.Request(proxy.url + PATH, body, headers), timeout=120) as response:
+        return Echo(*json.load(response))
+
+
+def send(proxy: Proxy, session: str | None = "talk", header: str = "X-Session-ID") -> Echo:
+    """Send a request, which must succeed and arrive unchanged."""
     headers = {"Authorization": "Bearer for-vllm", "X-Kvtier-Engine": "http://127.0.0.1:1"}
     if session is not None:
         headers[header] = session
-    with urllib.request.urlopen(urllib.request.Request(proxy.url + PATH, BODY, headers), timeout=120) as response:
-        name, received = json.load(response)
-    assert received == [PATH, True, session, "Bearer for-vllm"]
-    return name
+    echo = post(proxy, headers, BODY)
+    assert (echo.path, echo.is_intact, echo.session, echo.authorization) == (PATH, True, session, "Bearer for-vllm")
+    return echo
 
 
-def wait_for_route(proxy: Proxy, engine: str, sessions: tuple[str | None, ...] = ("talk",)) -> None:
-    """Wait until consecutive requests reach one engine. Without a route, nginx would alternate between engines."""
-    eventually(f"a route to {engine}", lambda: all(send(proxy, each) == engine for each in sessions * 4))
+def wait_for_route(
+    proxy: Proxy, engine: str, sessions: tuple[str | None, ...] = ("talk",), header: str = "X-Session-ID"
+) -> None:
+    """Wait until the lookups of consecutive requests, which ask different nodes, all choose one engine."""
+
+    def is_routed_there(session: str | None) -> bool:
+        echo = send(proxy, session, header)
+        return echo.is_routed and echo.engine == engine
+
+    eventually(f"a route to {engine}", lambda: all(map(is_routed_there, sessions * 4)))
 
 
 def query(node: Node) -> dict[str, tuple[int, bool, bool]]:
@@ -164,29 +192,22 @@ def test_session_headers_of_agents(engines: list[EchoEngine], proxy: Proxy) -> N
     """Each header that llm-d reads selects the owner, and reaches the engine as X-Session-ID."""
     wait_for_route(proxy, "first")
     for header in ("x-claude-code-session-id", "x-session-affinity", "session-id"):
-        eventually(header, lambda header=header: {send(proxy, header=header) for _ in range(8)} == {"first"})
-
-
-def route(proxy: Proxy, headers: dict[str, str]) -> tuple[str, str]:
-    """Return the engine that served a request, and the session that it was given."""
-    with urllib.request.urlopen(urllib.request.Request(proxy.url + PATH, b"{}", headers), timeout=120) as response:
-        name, (_, _, session, _) = json.load(response)
-    return name, session or ""
+        wait_for_route(proxy, "first", header=header)
 
 
 def test_each_agent_has_its_own_session(engines: list[EchoEngine], proxy: Proxy) -> None:
     cases = json.loads((ROOT / "deploy/llmd/testdata/sessions.json").read_text())
-    assert [route(proxy, case["headers"])[1] for case in cases] == [case["session"] for case in cases]
+    assert [post(proxy, case["headers"]).session or "" for case in cases] == [case["session"] for case in cases]
 
     # The parent's migration takes the parent's pages, and leaves the subagent where it is.
     first, second = engines
     subagent = {"x-claude-code-session-id": "talk", "x-claude-code-agent-id": "a1"}
-    _, session = route(proxy, subagent)
+    session = post(proxy, subagent).session
     first.adapter.request(SessionParams(session), HASHES[8:9]).end()
     first.adapter.wait_for_blocks(session, 1)
     migrate_session(first.adapter.client, "talk", "second")
     wait_for_route(proxy, "second")
-    eventually("the subagent's route", lambda: {route(proxy, subagent)[0] for _ in range(8)} == {"first"})
+    eventually("the subagent's route", lambda: {post(proxy, subagent)[:2] for _ in range(8)} == {("first", True)})
 
     first.node.kill()
     with local_client(second.node) as client, client.fetch(client.register(VLLM_LAYOUT), HASHES[:4]) as lease:
@@ -238,9 +259,9 @@ def test_standalone_node_refuses_hints(nodes: Nodes) -> None:
 def test_failed_engine_is_bypassed(engines: list[EchoEngine], proxy: Proxy) -> None:
     wait_for_route(proxy, "first")
     engines[0].status = 503
-    assert {send(proxy) for _ in range(4)} == {"second"}
+    assert {send(proxy).engine for _ in range(4)} == {"second"}
     engines[0].stop_listening()
-    assert {send(proxy) for _ in range(4)} == {"second"}
+    assert {send(proxy).engine for _ in range(4)} == {"second"}
 
 
 @pytest.mark.parametrize("fault", [Node.kill, Node.freeze])
@@ -248,10 +269,34 @@ def test_failed_lookup_uses_a_healthy_engine(engines: list[EchoEngine], proxy: P
     engines[0].stop_listening()
     for engine in engines:
         fault(engine.node)
-    assert {send(proxy) for _ in range(4)} == {"second"}
+    assert {send(proxy).engine for _ in range(4)} == {"second"}
 
     for engine in engines:  # a frozen node would delay closing its client
         engine.node.kill()
+
+
+@pytest.mark.parametrize("fault", ["refusal", "outage"])
+def test_fallback_keeps_conversations_and_spreads_the_rest(
+    engines: list[EchoEngine], tmp_path: Path, fault: str
+) -> None:
+    site = nginx_site_for(engines, "another-model" if fault == "refusal" else LAYOUT.model)
+    if fault == "outage":
+        for engine in engines:
+            engine.node.kill()
+
+    def count_engines(headers: dict[str, str], requests: int) -> dict[str, int]:
+        echoes = [post(proxy, headers) for _ in range(requests)]
+        assert not any(echo.is_routed for echo in echoes)
+        return collections.Counter(echo.engine for echo in echoes)
+
+    with contextlib.closing(Proxy(tmp_path, site)) as proxy:
+        assert count_engines({}, 10) == {"first": 5, "second": 5}
+
+        # The hash depends on the engines' random ports. Forty sessions all but never choose the same engine.
+        for header in ("X-Session-ID", "x-claude-code-session-id"):
+            conversations = [count_engines({header: f"talk-{number}"}, 3) for number in range(40)]
+            assert {len(used) for used in conversations} == {1}
+            assert set().union(*conversations) == {"first", "second"}
 
 
 def test_engine_registers_again_after_node_restart(nodes: Nodes, stack: contextlib.ExitStack, tmp_path: Path) -> None:
@@ -270,12 +315,10 @@ def test_mutual_tls(nodes: Nodes, stack: contextlib.ExitStack, tmp_path: Path) -
     with contextlib.closing(Proxy(tmp_path, nginx_site_for(engines))) as proxy:
         eventually("a refused lookup", lambda: send(proxy) and 'lookup="403"' in proxy.access_log.read_text())
 
-    # With a client certificate and the directives from the guide, lookups succeed.
+    # With a client certificate and the file's own TLS settings, lookups succeed.
     issue = ["cert", "issue", "--dir", tmp_path, "--client", "proxy", "--role", "engine", "--tenant", "default"]
     subprocess.run([BINARY, *issue], check=True, timeout=60)
-    (directives,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/guides/session-routing.md").read_text(), re.DOTALL)
-    directives = directives.replace("/etc/kvtier", str(tmp_path)).replace("MODEL", LAYOUT.model)
-    https_site = site_config(LAYOUT.model, [node.https for node in cluster], [engine.address for engine in engines])
-    https_site = re.sub(r"proxy_pass http://kvtier_nodes.*", directives, https_site)
+    addresses = [engine.address for engine in engines]
+    https_site = site_config(LAYOUT.model, [node.https for node in cluster], addresses, certs=tmp_path)
     with contextlib.closing(Proxy(tmp_path, https_site)) as proxy:
         wait_for_route(proxy, "first")
