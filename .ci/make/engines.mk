@@ -59,6 +59,10 @@ test-engine-sglang-identity: build $(ENGINES)/ready ## Test which SGLang engines
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 $(PYTESTFLAGS) \
 		client/python/tests/engines/sglang/engine_sglang_identity.py
 
+test-engine-sglang-proxy: build $(ENGINES)/ready $(NGINX) ## Test migrations between two SGLang servers behind nginx
+	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 $(PYTESTFLAGS) \
+		client/python/tests/engines/sglang/engine_sglang_proxy.py
+
 .PHONY: test-rehearsals
 test-rehearsals: build $(ENGINES)/ready ## Run the examples, guides and GPU checks that test-engine-examples leaves out
 	$(WITH_DAEMON) $(ENGINE_PYTHON) -m pytest -m rehearsal $(PYTESTFLAGS) $(call engine-tests,$(tests-examples))

@@ -30,6 +30,10 @@ const (
 	filterType    = "kvtier-filter"
 	sessionHeader = "x-session-id" // the header that vLLM reads
 
+	// SGLang passes on only this header. Its linker opens the session that follows the prefix.
+	routingKeyHeader = "x-sgl-routing-key"
+	routingKeyPrefix = "kvtier:"
+
 	claudeCodeAgentHeader = "x-claude-code-agent-id"
 	codexThreadHeader     = "thread-id"
 
@@ -133,11 +137,12 @@ func (f *filter) TypedName() plugin.TypedName {
 	return plugin.TypedName{Type: filterType, Name: f.name}
 }
 
-// RequestHeader copies the session to X-Session-ID, from which the engine's connector opens it.
+// RequestHeader copies the session to the headers from which vLLM's connector and SGLang's linker open it.
 func (f *filter) RequestHeader(_ context.Context, request *scheduling.InferenceRequest) error {
 	for _, header := range sessionHeaders {
 		if session := strings.TrimSpace(request.Headers[header]); session != "" {
 			request.Headers[sessionHeader] = sessionName(session, subagentOf(request.Headers))
+			request.Headers[routingKeyHeader] = routingKeyPrefix + request.Headers[sessionHeader]
 			break
 		}
 	}

@@ -98,6 +98,14 @@ func TestEachAgentHasItsOwnSession(t *testing.T) {
 		if got := request.Headers[sessionHeader]; got != test.Session {
 			t.Errorf("%v has the session %q, want %q", test.Headers, got, test.Session)
 		}
+
+		wantKey := ""
+		if test.Session != "" {
+			wantKey = "kvtier:" + test.Session
+		}
+		if got := request.Headers[routingKeyHeader]; got != wantKey {
+			t.Errorf("%v has the routing key %q, want %q", test.Headers, got, wantKey)
+		}
 	}
 }
 

@@ -36,13 +36,15 @@ TIMEOUTS = {"stall_timeout": 120, "fetch_timeout": 120}  # for a busy machine
 
 
 class HTTPServer:
-    """A server process that takes a host and a port as flags."""
+    """A server process that takes a host and a port as flags. `reserved` is an address from `reserve_address`."""
 
     health_path = "/health"
     forked_from: str | None = None  # the engine whose preloaded parent runs the command, which is then a Python script
 
-    def __init__(self, command: list[str], env: Mapping[str, str], log: Path, flag_prefix: str = "--") -> None:
-        port = reserve_address().rpartition(":")[2]
+    def __init__(
+        self, command: list[str], env: Mapping[str, str], log: Path, flag_prefix: str = "--", reserved: str = ""
+    ) -> None:
+        port = (reserved or reserve_address()).rpartition(":")[2]
         self.url = f"http://127.0.0.1:{port}"
         self.headers = {"Content-Type": "application/json"}
         self._log = log

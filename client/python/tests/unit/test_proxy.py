@@ -45,6 +45,7 @@ class Echo(NamedTuple):
     is_intact: bool
     session: str | None
     authorization: str | None
+    routing_key: str | None  # SGLang's
 
 
 class EchoHandler(http.server.BaseHTTPRequestHandler):
@@ -60,6 +61,7 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
             is_intact=self.rfile.read(int(self.headers["Content-Length"])) == BODY,
             session=self.headers["X-Session-ID"],
             authorization=self.headers["Authorization"],
+            routing_key=self.headers["X-SGL-Routing-Key"],
         )
         self.send_response(self.server.status)
         self.end_headers()
@@ -212,6 +214,19 @@ def test_each_agent_has_its_own_session(engines: list[EchoEngine], proxy: Proxy)
     first.node.kill()
     with local_client(second.node) as client, client.fetch(client.register(VLLM_LAYOUT), HASHES[:4]) as lease:
         assert lease.usable_blocks == 4
+
+
+def test_routing_key_names_only_the_routed_session(proxy: Proxy) -> None:
+    subagent = {"x-claude-code-session-id": "talk", "x-claude-code-agent-id": "a1"}
+    cases = [
+        ({}, None),
+        ({"X-Session-ID": "talk"}, "kvtier:talk"),
+        (subagent, "kvtier:talk:a1"),
+        ({"X-SGL-Routing-Key": "user-7"}, "user-7"),
+        ({"X-SGL-Routing-Key": "kvtier:other"}, None),
+        ({"X-SGL-Routing-Key": "kvtier:other", "X-Session-ID": "talk"}, "kvtier:talk"),
+    ]
+    assert [(headers, post(proxy, headers).routing_key) for headers, _ in cases] == cases
 
 
 def test_hints_reach_the_owner(engines: list[EchoEngine]) -> None:

@@ -105,10 +105,11 @@ def block_priorities(node: Node) -> dict[str, int]:
     return {base64.b64decode(block["blockHash"]).hex(): block["priority"] for block in listed["blocks"]}
 
 
-def session_terms(node: Node, session: str) -> tuple[int, float, bool]:
+def session_terms(node: Node, session: str, tenant: str = "") -> tuple[int, float, bool]:
     """Return a session's priority, its TTL in seconds, and whether it is mirrored."""
     with local_client(node) as client:
-        info = client._connection().sessions.GetSession(sessions_pb2.GetSessionRequest(session=session)).session
+        request = sessions_pb2.GetSessionRequest(session=session, tenant=tenant)
+        info = client._connection().sessions.GetSession(request).session
     return info.retention.priority, info.retention.ttl.seconds, info.HasField("mirror_lag_blocks")
 
 

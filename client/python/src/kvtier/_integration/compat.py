@@ -89,6 +89,7 @@ SGLANG: Requirements = {
     "sglang.srt.mem_cache.utils:get_storage_hash_str": (),
     "sglang.srt.managers.req:Req": (
         *("full_untruncated_fill_ids", "last_node", "session_id", "sampling_params", "time_stats", "rid"),
+        "routing_key",
     ),
     "sglang.srt.sampling.sampling_params:SamplingParams": ("custom_params",),
 }

@@ -14,6 +14,10 @@ from typing import Any
 
 from kvtier._integration.logs import log_failure
 
+# SGLang passes no session header to its scheduler, so a proxy sends "X-SGL-Routing-Key: kvtier:SESSION". Other keys
+# may stand for a user or a tenant, whose requests do not form one chain.
+_SESSION_KEY_PREFIX = "kvtier:"
+
 
 @dataclass(frozen=True)
 class Chain:
@@ -21,7 +25,7 @@ class Chain:
 
     keys: list[str]
     first: int = 0  # index of the call's first key
-    session: str = ""  # the request's session_id
+    session: str = ""  # the request's session_id, or else the session in its routing key
     request: Any = None  # SGLang's Req, if known
     cache: Any = None  # SGLang's UnifiedRadixCache, if known
     node: Any = None  # the tree node that an offload saves, or that a lookup or a load continues
@@ -52,7 +56,8 @@ def offload_chain(keys: list[str], session: str | None) -> Chain:
     if caller := _wrapper_locals("_offload_node"):
         prefix = _path_keys(caller, caller["node_id"])[: -len(keys)]
         request = _computing_request()
-        return Chain(prefix + keys, len(prefix), session or "", request, caller["self"].cache, caller["node_id"])
+        session = session or _session_of(request)
+        return Chain(prefix + keys, len(prefix), session, request, caller["self"].cache, caller["node_id"])
     return Chain(keys)
 
 
@@ -68,7 +73,8 @@ def inserted_load() -> Chain | None:
 
 def inserting_chain(cache: Any, session: str | None) -> Chain:
     """Return a chain without keys, for the request whose computed pages SGLang is inserting into its tree."""
-    return Chain([], 0, session or "", _computing_request(), cache)
+    request = _computing_request()
+    return Chain([], 0, session or _session_of(request), request, cache)
 
 
 def is_attaching_at_runtime() -> bool:
@@ -91,7 +97,18 @@ def radix_tree() -> Any:
 
 def _after_node(caller: dict[str, Any], node: Any, keys: list[str], request: Any) -> Chain:
     prefix = _path_keys(caller, node)
-    return Chain(prefix + keys, len(prefix), request.session_id or "", request, caller["self"].cache, node)
+    return Chain(prefix + keys, len(prefix), _session_of(request), request, caller["self"].cache, node)
+
+
+def _session_of(request: Any) -> str:
+    """Return the session that a request names, or "". As in vLLM, the body overrides the header."""
+    if request is None:
+        return ""
+    if request.session_id:
+        return str(request.session_id)
+
+    key: str = request.routing_key or ""
+    return key.removeprefix(_SESSION_KEY_PREFIX) if key.startswith(_SESSION_KEY_PREFIX) else ""
 
 
 def _computing_request() -> Any:

@@ -48,12 +48,12 @@ class SGLang(HTTPServer):
     health_path = "/v1/loads"
     forked_from = "sglang"
 
-    def __init__(self, directory: Path, flags: list[str]) -> None:
+    def __init__(self, directory: Path, flags: list[str], reserved: str = "") -> None:
         program = str(SUPPORT / "sglang_cpu.py")
         names = ["--model-path", MODEL, "--served-model-name", SERVED_NAME, "--admin-api-key", ADMIN_KEY]
         sglang_writer.install(directory / "site")
         env = os.environ | {"PYTHONPATH": os.pathsep.join([str(directory / "site"), os.environ.get("PYTHONPATH", "")])}
-        super().__init__([program, *names, *flags, *CPU_FLAGS], env, directory / "log")
+        super().__init__([program, *names, *flags, *CPU_FLAGS], env, directory / "log", reserved=reserved)
         self.headers["Authorization"] = f"Bearer {ADMIN_KEY}"
 
     def generate(self, prompt: list[int], new: int = 16, **fields: Any) -> tuple[list[int], int]:
