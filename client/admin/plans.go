@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -97,7 +98,7 @@ func (c *Client) Undrain(ctx context.Context, node string) (*kvtierv1.UndrainNod
 // RebalanceRequest configures a rebalance.
 type RebalanceRequest struct {
 	// A node's load is a weighted sum of its session bytes, its recently used sessions and its cache
-	// hits. If all weights are 0, the plan first evens out the recently used sessions, and then bytes.
+	// hits. If all weights are 0, the plan evens out the recently used sessions.
 	BytesWeight, HotSessionsWeight, HitTrafficWeight float64
 
 	Slack         float64 // tolerated fraction above a node's share; default 0.1
@@ -106,8 +107,15 @@ type RebalanceRequest struct {
 	Options       PlanOptions
 }
 
-// PlanRebalance proposes session migrations without starting them.
+// minPlanningTimeout exceeds the time for which a planning node waits for the directory and for slow nodes.
+const minPlanningTimeout = time.Minute
+
+// PlanRebalance proposes session migrations without starting them. Unless ctx has a deadline, it waits for at
+// least a minute.
 func (c *Client) PlanRebalance(ctx context.Context, r RebalanceRequest) (*kvtierv1.PlanProposal, error) {
+	ctx, cancel := conn.WithDefaultTimeout(ctx, max(c.timeout, minPlanningTimeout))
+	defer cancel()
+
 	resp, err := callUnary(ctx, c, "plan a rebalance", c.service.PlanRebalance, &kvtierv1.PlanRebalanceRequest{
 		WeightBytes:       r.BytesWeight,
 		WeightHotSessions: r.HotSessionsWeight,

@@ -23,6 +23,7 @@ type Metrics struct {
 
 	RetriedPulls, AbandonedPulls int64 // failed attempts to copy blocks that were appended on another node
 
+	ReadHashes  int64 // read from the store
 	StoreResets int64 // damaged stores that were replaced
 	Restored    int64 // sessions whose missing hashes were restored
 
@@ -40,6 +41,7 @@ func (s *Service) Metrics() Metrics {
 		Takeovers: s.hashes.takenOver.Load(), LostBlocks: s.hashes.lostBlocks.Load(),
 		StoreResets: s.cfg.Store.resets.Load(), Restored: s.repairer.restored.Load(),
 		RetriedPulls: s.puller.retried.Load(), AbandonedPulls: s.puller.abandoned.Load(),
+		ReadHashes: s.cfg.Store.readHashes.Load(),
 	}
 
 	outcomes, running := s.migrator.stats()

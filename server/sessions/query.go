@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"bytes"
 	"context"
 	"encoding/hex"
 	"errors"
@@ -336,7 +335,6 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 	}
 
 	// Only a session's owner knows its usage, so ask only about the sessions on this page.
-	// Estimates are left out.
 	if req.GetUsage() {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
@@ -347,7 +345,7 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 		}
 
 		for i := range found {
-			if u := usage[fullNames[i]]; u.GetKnown() {
+			if u := usage[fullNames[i]]; u != nil {
 				out.Sessions[i].OwnerUsage = u.GetTiers()
 				out.Sessions[i].AbsentBlocks = u.GetAbsentBlocks()
 				out.Sessions[i].Migration = u.GetMigration()
@@ -401,9 +399,8 @@ func (s *Service) FindNode(name string) (ids.NodeID, error) {
 		len(found), name, strings.Join(candidates, ", "), paging.ErrInvalid)
 }
 
-// SessionUsage asks the owners, in parallel, which tiers hold the sessions' blocks. If an owner
-// does not respond before ctx ends, its sessions get an estimate with Known unset. Unknown sessions
-// are omitted.
+// SessionUsage asks the owners, in parallel, which tiers hold the sessions' blocks. Each owner works in the given
+// order. Unknown sessions are omitted, and so are those that their owner has not reported when ctx ends.
 func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[string]*kvtierv1.SessionUsage, error) {
 	if err := s.checkReady(); err != nil {
 		return nil, err
@@ -426,11 +423,9 @@ func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[stri
 			for chunk := range slices.Chunk(all, maxPageSize) {
 				usages := s.getOwnerUsage(ctx, owner, chunk)
 				mu.Lock()
-				for i, fullName := range chunk {
-					if i < len(usages) && usages[i].GetKnown() {
-						out[fullName] = usages[i]
-					} else if u := s.estimateUsage(fullName); u != nil {
-						out[fullName] = u
+				for i, usage := range usages {
+					if usage.GetKnown() {
+						out[chunk[i]] = usage
 					}
 				}
 				mu.Unlock()
@@ -461,70 +456,74 @@ func (s *Service) getOwnerUsage(
 	return resp.GetSessions()
 }
 
-// estimateSampleBlocks is the sample size of an estimate. Block sizes vary when a page spans
-// several blocks.
-const estimateSampleBlocks = 64
+// probeStrideBlocks is the distance between the blocks that storedPrefix looks up.
+const probeStrideBlocks = 64
 
-// estimateUsage assumes that a session is entirely in its owner's RAM. It returns nil for an
-// unknown session.
-func (s *Service) estimateUsage(fullName string) *kvtierv1.SessionUsage {
-	rec := s.records.get(fullName)
-	blocks := rec.GetChain().GetBlocks()
-	ns, err := s.namespace(namespaceOf(rec))
-	if rec == nil || err != nil {
-		return nil
+// storedPrefix returns a chain without the tail that no node stores, which is most of an abandoned conversation.
+// It looks up only a sample. It may thus cut off a few isolated blocks, which no engine could use.
+func (s *Service) storedPrefix(family []*paging.Namespace, hashes []paging.BlockHash) []paging.BlockHash {
+	// A model with only window pages or states stores few of a chain's blocks, and a sample would miss them.
+	hasGaps := func(ns *paging.Namespace) bool {
+		return ns.Layout.PagesAt(0, ns.Layout.AllParts().Minus(ns.Layout.TrailingParts())).IsEmpty()
+	}
+	if slices.ContainsFunc(family, hasGaps) {
+		return hashes
 	}
 
-	// Extrapolate from the sizes of the first blocks.
-	sample := min(blocks, estimateSampleBlocks)
-	bytes := uint64(0)
-	for i := range sample {
-		bytes += ns.Layout.BytesOf(ns.Layout.PagesAt(int(i), ns.Layout.AllParts()))
+	var probes []paging.BlockHash
+	for stride := range slices.Chunk(hashes, probeStrideBlocks) {
+		probes = append(probes, stride[len(stride)-1])
 	}
 
-	if sample > 0 {
-		bytes = uint64(float64(bytes) / float64(sample) * float64(blocks))
+	lastStored := -1
+	tiers, _ := s.localBlocks(family, probes)
+	for _, ns := range family {
+		s.cluster.Holders(ns.ID(), probes, func(i int, holders []dirstate.Holder) {
+			if tiers[i] != paging.TierNone || len(holders) > 0 {
+				lastStored = max(lastStored, i)
+			}
+		})
 	}
 
-	return &kvtierv1.SessionUsage{
-		Tiers: []*kvtierv1.TierUsage{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: blocks, Bytes: bytes}},
-	}
+	// The stored blocks end somewhere in the next stride.
+	return hashes[:min(len(hashes), (lastStored+2)*probeStrideBlocks)]
 }
 
-// Chains returns the prefix tree of the given owned sessions, with their local tier usage. A
-// session whose hashes cannot be read before ctx ends is estimated as unshared and in RAM.
+// hashesToSize returns the hashes of a session, or false unless this node owns it and has them all. It bypasses the
+// cache of chains, in which idle sessions would displace those in use.
+func (s *Service) hashesToSize(rec *dirstate.Session) ([]paging.BlockHash, bool) {
+	if rec == nil || ownerOf(rec) != s.cfg.Self {
+		return nil, false
+	}
+	hashes, err := s.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch())
+	return hashes, err == nil && uint64(len(hashes)) >= rec.GetChain().GetBlocks()
+}
+
+// Chains returns the prefix tree of the given owned sessions, with their local tier usage. It works in the given
+// order, and omits the sessions that it has not reached when ctx ends.
 func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Chains, error) {
 	if err := s.checkReady(); err != nil {
 		return nil, err
 	}
 
 	out := &placement.Chains{}
-	for _, fullName := range sessions {
+	for i, fullName := range sessions {
+		if ctx.Err() != nil {
+			s.log.Warn("ran out of time while sizing sessions for a plan; the rest count as empty",
+				"sized", i, "sessions", len(sessions))
+			break
+		}
+
 		rec := s.records.get(fullName)
-		if rec == nil || ownerOf(rec) != s.cfg.Self {
-			continue // closed or migrated
-		}
-
-		ns := namespaceOf(rec)
-		family, err := s.family(rec)
-		var hashes []paging.BlockHash
-		if err == nil && ctx.Err() == nil {
-			hashes, err = s.hashes.readAll(ctx, rec)
-		}
-
-		// A session that cannot be read is still reported, so that the planner does not overlook it.
-		if err != nil || ctx.Err() != nil {
-			out.Add(fullName, ns, nil, func(int, int) (b placement.TierBytes) {
-				for _, amount := range s.estimateUsage(fullName).GetTiers() {
-					b[placement.RAM] += int64(amount.GetBytes())
-				}
-				return b
-			})
+		hashes, ok := s.hashesToSize(rec)
+		if !ok {
 			continue
 		}
+		family, _ := s.family(rec) // an unknown namespace has no local blocks
+		hashes = s.storedPrefix(family, hashes)
 
 		// Chains.Add calls the function to get the size of a range of the session's blocks.
-		out.Add(fullName, ns, hashes, func(from, to int) (b placement.TierBytes) {
+		out.Add(fullName, namespaceOf(rec), hashes, func(from, to int) (b placement.TierBytes) {
 			tiers, sizes := s.localBlocks(family, hashes[from:to])
 			for i, kind := range tiers {
 				if kind != paging.TierNone {
@@ -540,28 +539,29 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 
 // localUsage returns the tier usage of an owned session, or nil if this node does not own it or
 // cannot read its hashes.
-func (s *Service) localUsage(ctx context.Context, fullName string) *kvtierv1.SessionUsage {
+func (s *Service) localUsage(fullName string) *kvtierv1.SessionUsage {
 	rec := s.records.get(fullName)
-	if rec == nil || !bytes.Equal(rec.GetOwner(), s.cfg.Self[:]) {
+	hashes, ok := s.hashesToSize(rec)
+	if !ok {
 		return nil
 	}
 
-	hashes, err := s.hashes.readAll(ctx, rec)
-	if err != nil {
-		return nil
-	}
-
-	u := s.tierUsage(rec, hashes)
+	family, _ := s.family(rec) // an unknown namespace has no local blocks
+	stored := s.storedPrefix(family, hashes)
+	u := s.tierUsage(rec, stored)
+	u.AbsentBlocks += uint64(len(hashes) - len(stored))
 	u.Known = true
 	u.Migration = s.migrator.runningProgress(fullName)
 	return u
 }
 
-// localUsages returns one entry per session, empty if this node does not own it.
+// localUsages returns one entry per session, empty if this node does not own it or ctx has ended.
 func (s *Service) localUsages(ctx context.Context, sessions []string) []*kvtierv1.SessionUsage {
 	out := make([]*kvtierv1.SessionUsage, len(sessions))
 	for i, fullName := range sessions {
-		out[i] = s.localUsage(ctx, fullName)
+		if ctx.Err() == nil {
+			out[i] = s.localUsage(fullName)
+		}
 		if out[i] == nil {
 			out[i] = &kvtierv1.SessionUsage{}
 		}

@@ -28,8 +28,9 @@ import (
 // later append. The key is the session name, a zero byte, the epoch and the first position (both 8
 // bytes, big-endian). The value is the packed hashes.
 type Store struct {
-	cfg    pebbledb.Config
-	resets atomic.Int64 // damaged databases that were replaced
+	cfg        pebbledb.Config
+	resets     atomic.Int64 // damaged databases that were replaced
+	readHashes atomic.Int64 // returned by Hashes
 
 	mu        sync.RWMutex // held exclusively only to replace or close the database
 	db        *pebbledb.DB
@@ -172,6 +173,7 @@ func (s *Store) Hashes(session string, epoch uint64) (hashes []paging.BlockHash,
 	if err != nil {
 		return nil, storeError(session, err)
 	}
+	s.readHashes.Add(int64(len(hashes)))
 	return hashes, nil
 }
 

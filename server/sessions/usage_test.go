@@ -8,8 +8,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// In SessionUsage, an unresponsive owner does not delay the others. Its sessions are estimated from
-// their length.
+// In SessionUsage, an unresponsive owner does not delay the others. Its sessions are omitted.
 func TestUsageWithUnresponsiveOwner(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
@@ -37,22 +36,20 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 		defer cancel()
 
 		got, err := caller.svc.SessionUsage(ctx, all)
-		if err != nil || len(got) != 4 {
-			t.Fatalf("SessionUsage returned %d sessions, %v; want 4", len(got), err)
+		if err != nil || len(got) != 3 || got["t/b"] != nil {
+			t.Fatalf("SessionUsage = %v, %v; want a, c and d", got, err)
 		}
 
 		for fullName, u := range got {
-			wantKnown := fullName != "t/b" // its owner is unreachable
-			if u.GetKnown() != wantKnown || len(u.GetTiers()) != 1 || u.GetTiers()[0].GetBytes() != 100*pageBytes {
-				t.Errorf("usage of %s = %v, want 100 pages in one tier and Known = %v", fullName, u, wantKnown)
+			if len(u.GetTiers()) != 1 || u.GetTiers()[0].GetBytes() != 100*pageBytes {
+				t.Errorf("usage of %s = %v, want 100 pages in one tier", fullName, u)
 			}
 		}
 		tc.Net.Heal()
 	})
 }
 
-// Chains counts the blocks that forks share once. If its context has ended, it falls back to an
-// estimate that counts them once per session.
+// Chains counts the blocks that forks share once. It assumes nothing about sessions that it had no time for.
 func TestChainsOfForks(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
@@ -75,7 +72,45 @@ func TestChainsOfForks(t *testing.T) {
 			}
 		}
 		checkTotalBlocks(t.Context(), 110)
-		checkTotalBlocks(cancelled, 170)
+		checkTotalBlocks(cancelled, 0)
+	})
+}
+
+// Sizing skips the tail that no node stores, and still counts every block before it.
+func TestUsageOfPartlyEvictedSessions(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		owner, peer := tc.Nodes[0], tc.Nodes[1]
+		const length = 5*probeStrideBlocks + 7
+		for i, test := range []struct{ local, spilled, wantLookups int }{
+			{0, 0, probeStrideBlocks},
+			{1, 0, probeStrideBlocks},
+			{probeStrideBlocks, 0, 2 * probeStrideBlocks},
+			{10, 2 * probeStrideBlocks, 3 * probeStrideBlocks},
+			{0, length, length},
+		} {
+			name, hashes := string(rune('a'+i)), chain(10+i, 0, length)
+			owner.mustOpen(name, nil)
+			if _, err := owner.append(name, 0, hashes); err != nil {
+				t.Fatal(err)
+			}
+			if test.local > 0 {
+				owner.writePages(hashes[:test.local], 0)
+			}
+			if test.spilled > 0 {
+				peer.writePages(hashes[test.local:][:test.spilled], test.local)
+			}
+			time.Sleep(5 * time.Second) // for the claims
+
+			u := owner.svc.localUsage("t/" + name)
+			if u.GetAbsentBlocks() != uint64(length-test.local) || u.GetSpilledBytes() != uint64(test.spilled*pageBytes) {
+				t.Errorf("%+v: usage = %v", test, u)
+			}
+			family, _ := owner.svc.family(owner.svc.records.get("t/" + name))
+			if got := len(owner.svc.storedPrefix(family, hashes)); got != test.wantLookups {
+				t.Errorf("%+v: %d blocks are looked up", test, got)
+			}
+		}
 	})
 }
 

@@ -5046,7 +5046,7 @@ func (x *UndrainNodeResponse) GetWasCordoned() bool {
 	return false
 }
 
-// PlanRebalanceRequest sets the weights of a node's load. If all are 0, only bytes count.
+// PlanRebalanceRequest sets the weights of a node's load. If all are 0, only recently used sessions count.
 type PlanRebalanceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Weight of the bytes of sessions.

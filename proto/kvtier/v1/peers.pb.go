@@ -1980,7 +1980,7 @@ func (x *GetMigrationRequest) GetAwaitEnd() bool {
 // GetNodeUsageRequest is the request of PeerService.GetNodeUsage.
 type GetNodeUsageRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Unused since release 0.4.
+	// Size only the sessions used this recently. 0: all. Release 0.4 sends 0, and always sizes all.
 	HotWindowMs   uint64 `protobuf:"varint,1,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -127,7 +127,7 @@ func (r *Runner) ProposeDrain(
 		return nil, err
 	}
 
-	usage, unresponsive, err := r.gatherUsage(ctx, opts, node)
+	usage, notes, err := r.gatherDrainUsage(ctx, opts, node)
 	if err != nil {
 		return nil, err
 	}
@@ -149,7 +149,7 @@ func (r *Runner) ProposeDrain(
 		limitMs := cmp.Or(int64(opts.GetDeadlineMs()), defaultOfferTime.Milliseconds())
 		p.ExpectedDuration = time.Duration(min(1+p.Unplaced[0].Bytes*1000/rate, limitMs)) * time.Millisecond
 	}
-	p.Unplaced = append(p.Unplaced, unresponsive...)
+	p.Unplaced = append(p.Unplaced, notes...)
 	return toProposal(p), nil
 }
 
@@ -334,8 +334,14 @@ func (r *Runner) ProposeRebalance(
 	// As in ProposeDrain, a node that is cut off plans from what it knows. Applying the plan needs a quorum.
 	_ = r.catchUp(ctx)
 
+	// Idle sessions bring no load, so their sizes matter only if bytes are to be evened out.
+	window := hotWindowOf(opts.GetHotWindowMs())
+	if req.GetWeightBytes() > 0 {
+		window = endlessWindow
+	}
+
 	// Nodes that do not report their usage are planned as down, and are listed in the proposal.
-	usage, unresponsive, err := r.gatherUsage(ctx, opts)
+	usage, notes, err := r.gatherUsage(ctx, opts, window)
 	if err != nil {
 		return nil, err
 	}
@@ -358,7 +364,7 @@ func (r *Runner) ProposeRebalance(
 	if err != nil {
 		return nil, err
 	}
-	p.Unplaced = append(p.Unplaced, unresponsive...)
+	p.Unplaced = append(p.Unplaced, notes...)
 	return toProposal(p), nil
 }
 

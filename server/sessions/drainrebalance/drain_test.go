@@ -629,7 +629,7 @@ func TestRebalance(t *testing.T) {
 		// Claims are published asynchronously. Until the targets' claims arrive, the source counts
 		// its copies of the migrated blocks as unreplicated and so still looks overloaded.
 		tc.Eventually(time.Second, "the source to see the targets' claims", func() bool {
-			usage, _ := overloaded.runner.localUsage(t.Context())
+			usage, _ := overloaded.runner.localUsage(t.Context(), nil)
 			unreplicated := int(usage.GetUnreplicatedHotBytes()+usage.GetUnreplicatedColdBytes()) / pageBytes
 
 			// Only its remaining sessions and the closed one stay unreplicated.

@@ -255,7 +255,7 @@ func (d *driver) describeRemaining(ctx context.Context, p *dirstate.Plan, end *k
 	}
 
 	data := "an unknown amount of unreplicated data (the node is not responding)"
-	if usage, err := d.r.getNodeUsage(ctx, node); err == nil {
+	if usage, err := d.r.getNodeUsage(ctx, node, defaultHotWindow); err == nil {
 		end.RemainingBytes = usage.GetUnreplicatedHotBytes() + usage.GetUnreplicatedColdBytes()
 		data = units.FormatBytes(int64(end.GetRemainingBytes())) + " that no other node holds"
 	}
@@ -557,7 +557,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 
 	// Remember why migrations failed, because the new round replaces the steps that record it.
 	d.lastFailure = lastFailureReason(p, d.lastFailure)
-	usage, _, err := d.r.gatherUsage(ctx, p.GetOptions(), toNodeID(p.GetNode()))
+	usage, _, err := d.r.gatherDrainUsage(ctx, p.GetOptions(), toNodeID(p.GetNode()))
 	if err != nil {
 		d.r.log.Warn("cannot replan drain: collecting usage failed", "error", err)
 		return

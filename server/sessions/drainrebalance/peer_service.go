@@ -3,6 +3,7 @@ package drainrebalance
 import (
 	"context"
 	"errors"
+	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -24,9 +25,9 @@ type peerService struct {
 
 func (p peerService) GetNodeUsage(
 	ctx context.Context,
-	_ *kvtierv1.GetNodeUsageRequest,
+	req *kvtierv1.GetNodeUsageRequest,
 ) (*kvtierv1.GetNodeUsageResponse, error) {
-	return p.runner.localUsage(ctx)
+	return p.runner.localUsage(ctx, req)
 }
 
 func (p peerService) Evacuate(ctx context.Context, req *kvtierv1.EvacuateRequest) (*kvtierv1.EvacuateResponse, error) {
@@ -40,15 +41,20 @@ func (p peerService) GetPlanProgress(
 	return p.runner.localProgress(req)
 }
 
-// getNodeUsage returns the usage of node, which may be the local node.
-func (r *Runner) getNodeUsage(ctx context.Context, node ids.NodeID) (*kvtierv1.GetNodeUsageResponse, error) {
+// getNodeUsage returns the usage of node, which may be the local node. It sizes the sessions used within window.
+func (r *Runner) getNodeUsage(
+	ctx context.Context,
+	node ids.NodeID,
+	window time.Duration,
+) (*kvtierv1.GetNodeUsageResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
 	defer cancel()
 
+	req := &kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(window.Milliseconds())}
 	if node == r.cfg.Self {
-		return r.localUsage(ctx)
+		return r.localUsage(ctx, req)
 	}
-	return r.cluster.Peer(node).GetNodeUsage(ctx, &kvtierv1.GetNodeUsageRequest{})
+	return r.cluster.Peer(node).GetNodeUsage(ctx, req)
 }
 
 // requestEvacuation starts or polls the evacuation of node, which may be the local node.

@@ -37,7 +37,7 @@ const (
 	busyDriveInterval = 5 * time.Millisecond // while migrations are running
 	callTimeout       = 3 * time.Second
 	usageTimeout      = 15 * time.Second
-	gatherTimeout     = 20 * time.Second // for all planner input
+	sizingTimeout     = usageTimeout / 2 // for the sessions, which leaves time for the block scan
 	proposeTimeout    = 5 * time.Second
 	sampleInterval    = 10 * time.Second // for hit throughput
 )

@@ -45,7 +45,7 @@ func (m *testNode) createWithPrefix(name string, prefixChain, prefixBlocks, suff
 // sessionBytes returns the session bytes that a node reports.
 func (m *testNode) sessionBytes() (sum int64) {
 	m.tc.T.Helper()
-	usage, err := m.runner.getNodeUsage(m.tc.T.Context(), m.ID)
+	usage, err := m.runner.getNodeUsage(m.tc.T.Context(), m.ID, endlessWindow)
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/topology"
@@ -20,9 +22,15 @@ import (
 
 // This file collects the planner's input: each node's capacity, sessions, hit throughput and
 // unreplicated blocks, which are the blocks that no other live node holds.
+//
+// Sizing a session reads all of its hashes, and most sessions are abandoned conversations. So a plan sizes only
+// those that were used within a window, the most recent first. The others count as empty.
 
 // defaultHotWindow is how long a block or session stays hot after its last use.
 const defaultHotWindow = time.Minute
+
+// endlessWindow includes every session, however idle.
+const endlessWindow time.Duration = math.MaxInt64
 
 // hotWindowOf converts the hot window option to a duration. 0 selects the default.
 func hotWindowOf(ms uint64) time.Duration {
@@ -234,15 +242,29 @@ func (finder *replicaFinder) describe(blocks []tier.BlockState) []unreplicatedBl
 }
 
 // localUsage computes the planner's input for this node.
-func (r *Runner) localUsage(ctx context.Context) (*kvtierv1.GetNodeUsageResponse, error) {
+func (r *Runner) localUsage(
+	ctx context.Context,
+	req *kvtierv1.GetNodeUsageRequest,
+) (*kvtierv1.GetNodeUsageResponse, error) {
 	if err := r.checkReady(); err != nil {
 		return nil, err
 	}
 
-	chainsCtx, cancel := context.WithTimeout(ctx, usageTimeout/2) // leave time for the block scan
+	windowMs := cmp.Or(req.GetHotWindowMs(), math.MaxUint64)
+	var toSize []placement.SessionUsage
+	r.eachSession(func(rec *dirstate.Session, now int64) {
+		if toNodeID(rec.GetOwner()) != r.cfg.Self {
+			return
+		}
+		if session := describeSession(rec, now); uint64(session.Idle.Milliseconds()) < windowMs {
+			toSize = append(toSize, session)
+		}
+	})
+
+	sizingCtx, cancel := context.WithTimeout(ctx, sizingTimeout)
 	defer cancel()
 
-	chains, err := r.cfg.Sessions.Chains(chainsCtx, r.sessionsOf(r.cfg.Self))
+	chains, err := r.cfg.Sessions.Chains(sizingCtx, namesByRecency(toSize))
 	if err != nil {
 		return nil, err
 	}
@@ -326,16 +348,49 @@ func (r *Runner) sessionsOf(node ids.NodeID) (out []string) {
 	return out
 }
 
-// gatherUsage collects the planner's input. If onlyNodes is not empty, it includes just those nodes'
-// sessions. Nodes that do not respond in time are treated as down and listed in unresponsive.
+// describeSession returns the planner's view of a session, without its size.
+func describeSession(rec *dirstate.Session, now int64) placement.SessionUsage {
+	return placement.SessionUsage{
+		ID:       ids.SessionID(rec.GetSession()),
+		Owner:    toNodeID(rec.GetOwner()),
+		Epoch:    ids.Epoch(rec.GetEpoch()),
+		Idle:     time.Duration(max(0, now-rec.GetUsedUnixMs())) * time.Millisecond,
+		Priority: int(rec.GetRetention().GetPriority()),
+		Mirrored: rec.GetMirror(),
+	}
+}
+
+// namesByRecency sorts sessions, the most recently used first, and returns their names.
+func namesByRecency(sessions []placement.SessionUsage) []string {
+	slices.SortFunc(sessions, func(a, b placement.SessionUsage) int {
+		return cmp.Or(cmp.Compare(a.Idle, b.Idle), cmp.Compare(a.ID, b.ID))
+	})
+
+	names := make([]string, len(sessions))
+	for i := range sessions {
+		names[i] = string(sessions[i].ID)
+	}
+	return names
+}
+
+// gatherDrainUsage collects the planner's input for the drain of a node.
+func (r *Runner) gatherDrainUsage(
+	ctx context.Context,
+	o *kvtierv1.PlanOptions,
+	node ids.NodeID,
+) (*placement.Usage, []placement.UnplacedData, error) {
+	return r.gatherUsage(ctx, o, hotWindowOf(o.GetHotWindowMs()), node)
+}
+
+// gatherUsage collects the planner's input, and sizes the sessions used within window. If onlyNodes is not empty, it
+// includes just those nodes' sessions. Nodes that do not respond in time are treated as down. The notes tell the
+// operator what is missing.
 func (r *Runner) gatherUsage(
 	ctx context.Context,
 	o *kvtierv1.PlanOptions,
+	window time.Duration,
 	onlyNodes ...ids.NodeID,
-) (u *placement.Usage, unresponsive []placement.UnplacedData, err error) {
-	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
-	defer cancel()
-
+) (u *placement.Usage, notes []placement.UnplacedData, err error) {
 	var nodes []dirstate.Node
 	r.directory().Read(func(s *dirstate.State) { nodes = s.Nodes() })
 	u = &placement.Usage{}
@@ -351,7 +406,7 @@ func (r *Runner) gatherUsage(
 		}
 
 		calls.Go(func() {
-			resp, err := r.getNodeUsage(ctx, n.ID)
+			resp, err := r.getNodeUsage(ctx, n.ID, window)
 			node := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: topology.NodeStatus(n.State)}
 			node.DirectoryOnly = n.DirectoryOnly()
 			if n.Stopping() {
@@ -362,23 +417,33 @@ func (r *Runner) gatherUsage(
 			defer mu.Unlock()
 			if err != nil {
 				node.Status = topology.Down
-				unresponsive = append(unresponsive, unresponsiveNote(&n, slices.Contains(onlyNodes, n.ID)))
+				notes = append(notes, unresponsiveNote(&n, slices.Contains(onlyNodes, n.ID)))
 			}
 			u.Nodes, shared[n.ID] = append(u.Nodes, node), resp.GetShared()
 		})
 	}
 
 	// Gather the sessions while the node queries run, because those may use up the timeout.
-	sessions, usage, err := r.gatherSessions(ctx, onlyNodes)
+	sessions, unsized, err := r.gatherSessions(ctx, window, onlyNodes)
 	calls.Wait()
+
+	for i := range u.Nodes {
+		if n := &u.Nodes[i]; unsized[n.ID] > 0 && n.Status != topology.Down {
+			notes = append(notes, placement.UnplacedData{
+				Node: n.ID,
+				Reason: fmt.Sprintf("%s did not size its idlest %s in time, which the plan counts as empty",
+					n.Name, units.Count(unsized[n.ID], "session")),
+			})
+		}
+	}
 
 	// The responses arrive in any order. Sort them so that equal usage gives an equal plan.
 	slices.SortFunc(u.Nodes, func(a, b placement.NodeUsage) int { return slices.Compare(a.ID[:], b.ID[:]) })
-	slices.SortFunc(unresponsive, func(a, b placement.UnplacedData) int { return slices.Compare(a.Node[:], b.Node[:]) })
+	slices.SortFunc(notes, func(a, b placement.UnplacedData) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	u.Sessions = sessions
-	apportionTraffic(u, usage, hotWindowOf(o.GetHotWindowMs()))
+	apportionTraffic(u, hotWindowOf(o.GetHotWindowMs()))
 	applyShared(u, shared)
-	return u, unresponsive, err
+	return u, notes, err
 }
 
 // unresponsiveNote tells the operator how an unresponsive node affects the plan.
@@ -389,7 +454,7 @@ func unresponsiveNote(n *dirstate.Node, drained bool) placement.UnplacedData {
 	}
 	if drained {
 		note.Reason = n.Name + " did not report its usage in time; " +
-			"session sizes are estimated, and its other blocks are not counted"
+			"its sessions and its other blocks are not sized"
 	}
 	return note
 }
@@ -398,59 +463,73 @@ func unresponsiveNote(n *dirstate.Node, drained bool) placement.UnplacedData {
 func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse) {
 	node.UnreplicatedBytes = int64(resp.GetUnreplicatedHotBytes() + resp.GetUnreplicatedColdBytes())
 	node.HitBytesPerSecond = int64(resp.GetHitBytesPerSecond())
-	node.SessionBytes = int64(resp.GetSpilledBytes())
+
+	var sessionBytes, usedBytes uint64
 	for _, use := range resp.GetTiers() {
 		if t, ok := tierIndex(use.GetTier()); ok {
 			node.Budget[t] = int64(use.GetBudgetBytes())
-			node.SessionBytes += int64(use.GetSessionBytes())
-			if node.Budget[t] > 0 { // the last tier comes last
-				node.FreeBytes = node.Budget[t] - int64(use.GetUsedBytes())
-			}
+			sessionBytes += use.GetSessionBytes()
+			usedBytes += use.GetUsedBytes()
 		}
 	}
+
+	// Release 0.4 reports the sessions that it had no time to read as entirely in RAM.
+	node.SessionBytes = int64(min(sessionBytes, usedBytes) + resp.GetSpilledBytes())
 }
 
-// gatherSessions returns the active sessions of the given nodes, or of all nodes, with their usage.
+// gatherSessions returns the active sessions of the given nodes, or of all nodes. It sizes those used within window,
+// and counts by owner the ones for which the time ran out.
 func (r *Runner) gatherSessions(
 	ctx context.Context,
+	window time.Duration,
 	onlyNodes []ids.NodeID,
-) (out []placement.SessionUsage, usage map[string]*kvtierv1.SessionUsage, err error) {
-	var names []string
+) (out []placement.SessionUsage, unsized map[ids.NodeID]int, err error) {
+	var toSize []placement.SessionUsage
 	r.eachSession(func(rec *dirstate.Session, now int64) {
-		owner := toNodeID(rec.GetOwner())
+		session := describeSession(rec, now)
+		isSelected := len(onlyNodes) == 0 || slices.Contains(onlyNodes, session.Owner)
 
 		// A session that is already migrating cannot be planned.
-		if (len(onlyNodes) > 0 && !slices.Contains(onlyNodes, owner)) ||
-			rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+		if !isSelected || rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 			return
 		}
 
-		names = append(names, rec.GetSession())
-		out = append(out, placement.SessionUsage{
-			ID:       ids.SessionID(rec.GetSession()),
-			Owner:    owner,
-			Epoch:    ids.Epoch(rec.GetEpoch()),
-			Idle:     time.Duration(max(0, now-rec.GetUsedUnixMs())) * time.Millisecond,
-			Priority: int(rec.GetRetention().GetPriority()),
-			Mirrored: rec.GetMirror(),
-		})
+		// A drain copies the pages of a session for as long as its mirror is maintained.
+		isCopiedByDrain := len(onlyNodes) > 0 && session.Mirrored && session.Idle <= tier.MirrorLifetime
+		if session.Idle < window || isCopiedByDrain {
+			toSize = append(toSize, session)
+		} else {
+			out = append(out, session)
+		}
 	})
 
-	if usage, err = r.cfg.Sessions.SessionUsage(ctx, names); err != nil {
+	ctx, cancel := context.WithTimeout(ctx, sizingTimeout)
+	defer cancel()
+
+	usage, err := r.cfg.Sessions.SessionUsage(ctx, namesByRecency(toSize))
+	if err != nil {
 		return nil, nil, fmt.Errorf("get session usage: %w", err)
 	}
+
+	unsized = map[ids.NodeID]int{}
+	for _, session := range toSize {
+		sessionUsage, isSized := usage[string(session.ID)]
+		if !isSized && ctx.Err() != nil { // otherwise it has just moved or closed
+			unsized[session.Owner]++
+		}
+		session.Bytes = tierBytes(sessionUsage)
+		out = append(out, session)
+	}
 	slices.SortFunc(out, func(a, b placement.SessionUsage) int { return cmp.Compare(a.ID, b.ID) })
-	return out, usage, nil
+	return out, unsized, nil
 }
 
-// apportionTraffic sets each session's size and hit throughput. Hits are not counted per session,
-// so a node's throughput is divided among its hot sessions by size.
-func apportionTraffic(u *placement.Usage, usage map[string]*kvtierv1.SessionUsage, hotWindow time.Duration) {
+// apportionTraffic sets each session's hit throughput. Hits are not counted per session, so a node's
+// throughput is divided among its hot sessions by size.
+func apportionTraffic(u *placement.Usage, hotWindow time.Duration) {
 	total := map[ids.NodeID]int64{}
 	for i := range u.Sessions {
-		session := &u.Sessions[i]
-		session.Bytes = tierBytes(usage[string(session.ID)])
-		if session.Idle < hotWindow {
+		if session := &u.Sessions[i]; session.Idle < hotWindow {
 			total[session.Owner] += session.Bytes.Sum()
 		}
 	}

@@ -11,11 +11,11 @@ import (
 // bytes and hot sessions are proportional to capacity, and those of hit traffic are equal.
 // Nothing moves unless a node exceeds its share by Options.Slack.
 //
-// Without weights, it first evens out the sessions in use, because only they bring load with them. It then evens
-// out bytes with the other sessions, but only into free space, because their pages would displace hotter ones.
+// Without weights, it evens out the sessions in use, because only they bring load with them.
 //
 // Plans are stable: after one is executed, the next is empty until usage changes noticeably.
 func PlanRebalance(usage *Usage, opts Options) (*Plan, error) {
+	opts.Weights = cmp.Or(opts.Weights, Weights{HotSessions: 1})
 	planLedger, err := newLedger(usage, opts)
 	if err != nil {
 		return nil, err
@@ -27,13 +27,7 @@ func PlanRebalance(usage *Usage, opts Options) (*Plan, error) {
 		plan:    &Plan{},
 		moved:   make([]bool, len(usage.Sessions)),
 	}
-	if opts.Weights != (Weights{}) {
-		balancer.run(opts.Weights)
-	} else {
-		balancer.run(Weights{HotSessions: 1})
-		balancer.onlyIdle = true
-		balancer.run(Weights{Bytes: 1})
-	}
+	balancer.run()
 
 	// A later pass may have moved a session again. Copying it twice would be wasteful, so send it
 	// directly to its final node.
@@ -59,7 +53,6 @@ type rebalancer struct {
 	plan       *Plan
 	moved      []bool // sessions that the plan moves
 	movedTwice bool   // some session has several moves, which collapseMoves merges
-	onlyIdle   bool   // only idle sessions move, and only into free space
 }
 
 // candidate is a session on an overloaded node. Loads are rounded to powers of two, so that similar
@@ -71,9 +64,8 @@ type candidate struct {
 	idle           time.Duration
 }
 
-// run evens out the load that weights define.
-func (b *rebalancer) run(weights Weights) {
-	b.ledger.opts.Weights = weights
+// run evens out the load.
+func (b *rebalancer) run() {
 	for range maxPasses {
 		if !b.runPass() {
 			return
@@ -132,7 +124,7 @@ func (b *rebalancer) candidates(overloaded []bool) []candidate {
 		// relief is how much the owner's load would fall without the session. If it would not fall,
 		// moving the session is pointless.
 		relief := node.load - l.loadWithout(node, session)
-		if relief <= 0 || (b.onlyIdle && l.isHot(session)) {
+		if relief <= 0 {
 			continue
 		}
 
@@ -175,11 +167,7 @@ func (b *rebalancer) tryMove(i int) bool {
 	margin := max(0, l.opts.Slack/4*(1+max(0, sourceLoadAfter))-2*removedLoad)
 	maxLoad := max(l.opts.Slack/2, sourceLoadAfter-margin)
 	chosen, ok := b.chooser.choose(i, quickSearch, func(target *NodeUsage, load float64) bool {
-		room := target.Budget.Sum()
-		if b.onlyIdle {
-			room = target.FreeBytes - (l.nodes[l.index[target.ID]].bytes - target.SessionBytes)
-		}
-		return load <= maxLoad && load < source.load && session.Bytes.Sum() <= room
+		return load <= maxLoad && load < source.load && session.Bytes.Sum() <= target.Budget.Sum()
 	})
 	if !ok {
 		return false

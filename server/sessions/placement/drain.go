@@ -76,6 +76,13 @@ func (p *Plan) atLimit(o *Options) bool {
 func (p *Plan) placeSession(l *ledger, i int) {
 	s, from, c := &l.usage.Sessions[i], l.owner[i], chooser{ledger: l}
 
+	if s.Bytes.Sum() == 0 && !l.isHot(s) {
+		to := l.nextForEmptySession(from)
+		l.nodes[to].empty++
+		p.add(l, i, choice{node: to}, l.name(from)+" is being drained; the session is idle")
+		return
+	}
+
 	// The pages of a session on disk should still survive a restart after the drain.
 	chosen, ok := c.choose(i, exhaustiveSearch, func(target *NodeUsage, _ float64) bool {
 		return target.HasDisks() || !l.nodes[from].usage.HasDisks()
@@ -94,6 +101,23 @@ func (p *Plan) placeSession(l *ledger, i int) {
 		chosen.missingBytes = 0
 	}
 	p.add(l, i, chosen, reason)
+}
+
+// nextForEmptySession returns the target for an idle session that has no size. Such sessions change no load, so all
+// would go to the least loaded node, and overload it if they resume. They are dealt out by capacity instead.
+func (l *ledger) nextForEmptySession(from int32) int32 {
+	// As for other sessions, a node with disks prefers targets with disks.
+	lacksDisks := func(i int32) int {
+		if l.nodes[from].usage.HasDisks() && !l.nodes[i].usage.HasDisks() {
+			return 1
+		}
+		return 0
+	}
+	fill := func(i int32) float64 { return float64(l.nodes[i].empty+1) / float64(l.nodes[i].usage.Budget.Sum()) }
+
+	return slices.MinFunc(l.order.nodes, func(a, b int32) int {
+		return cmp.Or(cmp.Compare(lacksDisks(a), lacksDisks(b)), cmp.Compare(fill(a), fill(b)), cmp.Compare(a, b))
+	})
 }
 
 // add appends the migration of session i to the plan, and applies it to the ledger.

@@ -32,6 +32,7 @@ type nodeEntry struct {
 	isTarget  bool    // may receive data
 	bytes     int64   // bytes that belong to sessions
 	hot       int64   // sessions used within Options.HotWindow
+	empty     int64   // idle sessions without a size that a drain has placed here
 	traffic   int64   // hit throughput in bytes per second
 	load      float64 // excess over the fair share; 0.2 is 20%
 	heapIndex int     // -1 if not in the heap

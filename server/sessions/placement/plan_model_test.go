@@ -99,9 +99,6 @@ func applyPlan(u *Usage, p *Plan) *Usage {
 	for i := range p.Migrations {
 		model.move(&p.Migrations[i])
 	}
-	for i := range u.Nodes {
-		model.u.Nodes[i].FreeBytes -= model.u.Nodes[i].SessionBytes - u.Nodes[i].SessionBytes
-	}
 	return model.u
 }
 

@@ -23,7 +23,6 @@ func randomUsage(rng *rand.Rand, nodes, sessions int) *Usage {
 		if rng.IntN(10) == 0 {
 			node.Status = []topology.NodeStatus{topology.Draining, topology.Down, topology.Departed}[rng.IntN(3)]
 		}
-		node.FreeBytes = int64(i%2) << 20
 		usage.Nodes = append(usage.Nodes, node)
 	}
 
@@ -87,7 +86,7 @@ func randomOptions(r *rand.Rand) (o Options) {
 // nodeLoads returns the planner's load for each node that can receive sessions.
 func nodeLoads(t *testing.T, u *Usage, o Options) map[ids.NodeID]float64 {
 	if o.Weights == (Weights{}) {
-		o.Weights.HotSessions = 1 // they take precedence over bytes
+		o.Weights.HotSessions = 1 // PlanRebalance's default
 	}
 	l, err := newLedger(u, o)
 	if err != nil {

@@ -17,7 +17,7 @@ import (
 // TestPlans runs the scripts in testdata/plans. The "usage" command describes a cluster with lines
 // like these, in which sizes are bytes of HBM/RAM/NVMe:
 //
-//	node 1 budget=0/100/1000 session-bytes=50 [full] [draining|down]
+//	node 1 budget=0/100/1000 session-bytes=50 [draining|down]
 //	shared-run 1:0/10/0 2:0/10/0
 //	session s owner=1 bytes=0/10/0 shared-runs=0,1 idle=5m priority=50
 //
@@ -116,9 +116,6 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 				switch key {
 				case "budget":
 					node.Budget = parseTiers(t, value)
-					node.FreeBytes = node.Budget.Sum()
-				case "full":
-					node.FreeBytes = 0
 				case "session-bytes":
 					node.SessionBytes = atoi(t, value)
 				case "draining":

@@ -46,7 +46,6 @@ type NodeUsage struct {
 	DirectoryOnly bool // it has no pages, and receives none
 
 	Budget            TierBytes
-	FreeBytes         int64 // in its last tier
 	SessionBytes      int64 // of its sessions' blocks, counting each block once
 	UnreplicatedBytes int64 // of the blocks that no other node holds, within sessions or not
 	HitBytesPerSecond int64 // hit throughput, including that of its sessions

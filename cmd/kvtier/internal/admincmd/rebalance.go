@@ -52,8 +52,8 @@ func newRebalancePlan(out *cli.Output) *cobra.Command {
 		Use:   "plan",
 		Short: "Propose session migrations without running them",
 		Long: `Print which sessions should migrate, where to and why. With -f, also write the plan to a
-file that you can edit and pass to apply. By default, the plan first evens out the sessions
-in use, and then session bytes. If you set a weight, it evens out the weighted sum of session
+file that you can edit and pass to apply. By default, the plan evens out the sessions
+in use, and ignores idle ones. If you set a weight, it evens out the weighted sum of session
 bytes, sessions in use and hit traffic instead. A full node can receive sessions.`,
 		Example: `  kvtier rebalance plan
   kvtier rebalance plan --hot-sessions 1 --bytes 0.5 -f plan.yaml`,
