@@ -142,7 +142,7 @@ func (s *Service) checkBlockQuota(fullName string, current, added uint64) error 
 			name, current, maxBlocks, paging.ErrOverQuota)
 	}
 
-	limit := max(maxBlocks, uint64(s.cfg.MaxPerTenant)*blocksPerSession)
+	limit := s.blockQuota()
 	var total uint64
 	s.directory().Read(func(dir *dirstate.State) { total = dir.SessionBlocks(tenant) })
 	if total+added > limit {

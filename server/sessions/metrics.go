@@ -20,6 +20,7 @@ type Metrics struct {
 	AppendedBlocks int64
 	Takeovers      int64 // sessions taken over from failed owners
 	LostBlocks     int64 // blocks whose hashes could not be recovered in a takeover
+	QuotaExpiries  int64 // idle sessions that this node, as the leader, expired near their tenant's quota
 
 	RetriedPulls, AbandonedPulls int64 // failed attempts to copy blocks that were appended on another node
 
@@ -41,7 +42,7 @@ func (s *Service) Metrics() Metrics {
 		Takeovers: s.hashes.takenOver.Load(), LostBlocks: s.hashes.lostBlocks.Load(),
 		StoreResets: s.cfg.Store.resets.Load(), Restored: s.repairer.restored.Load(),
 		RetriedPulls: s.puller.retried.Load(), AbandonedPulls: s.puller.abandoned.Load(),
-		ReadHashes: s.cfg.Store.readHashes.Load(),
+		ReadHashes: s.cfg.Store.readHashes.Load(), QuotaExpiries: s.reconciler.quotas.expired.Load(),
 	}
 
 	outcomes, running := s.migrator.stats()

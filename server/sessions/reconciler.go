@@ -44,6 +44,7 @@ type reconciler struct {
 	migrator *migrator
 	mirrorer *mirrorer
 	holder   *mirrorHolder
+	quotas   *quotaKeeper
 
 	mu struct {
 		sync.Mutex
@@ -61,6 +62,7 @@ func newReconciler(
 	holder *mirrorHolder,
 ) *reconciler {
 	r := &reconciler{env: e, records: records, hashes: hashes, migrator: migrations, mirrorer: mirrors, holder: holder}
+	r.quotas = &quotaKeeper{env: e}
 	r.mu.incoming = map[string]time.Time{}
 	r.mu.outgoing = map[string]time.Time{}
 	return r
@@ -284,8 +286,11 @@ func (r *reconciler) maintenanceLoop() {
 			}
 
 			// Only the leader expires sessions, but every node sweeps its own Store.
-			if leader, ok := r.directory().Leader(); ok && leader == r.cfg.Self && (expiryDue || expiryUnfinished) {
-				expireShard, expiryUnfinished = r.expireSessions(expireShard)
+			if leader, ok := r.directory().Leader(); ok && leader == r.cfg.Self {
+				if expiryDue || expiryUnfinished {
+					expireShard, expiryUnfinished = r.expireSessions(expireShard)
+				}
+				r.quotas.makeRoom(now)
 			}
 			if now.Sub(lastSweep) >= sweepInterval {
 				lastSweep = now

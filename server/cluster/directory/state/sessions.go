@@ -166,6 +166,13 @@ func (s *State) ClosedEpoch() uint64 { return s.sessions.closedEpoch }
 // session, because each stores its own hashes.
 func (s *State) SessionBlocks(tenant string) uint64 { return s.sessions.tenants[tenant].blocks }
 
+// EachSessionTenant calls f, in no order, with the number and the total length of each tenant's sessions.
+func (s *State) EachSessionTenant(f func(tenant string, sessions int, blocks uint64)) {
+	for tenant, totals := range s.sessions.tenants {
+		f(tenant, totals.sessions, totals.blocks)
+	}
+}
+
 // EachSession calls f with every session, in no order, until it returns false.
 func (s *State) EachSession(f func(*Session) bool) {
 	for i := range Shards {
