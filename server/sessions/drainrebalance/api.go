@@ -313,8 +313,8 @@ func (r *Runner) Undrain(ctx context.Context, node ids.NodeID, requester string)
 	return nil
 }
 
-// ProposeRebalance plans a rebalance without starting it. It returns paging.ErrInvalid for bad
-// options.
+// ProposeRebalance plans a rebalance without starting it. While another plan is moving sessions, the proposal
+// only says so. It returns paging.ErrInvalid for bad options.
 func (r *Runner) ProposeRebalance(
 	ctx context.Context,
 	req *kvtierv1.PlanRebalanceRequest,
@@ -333,6 +333,12 @@ func (r *Runner) ProposeRebalance(
 
 	// As in ProposeDrain, a node that is cut off plans from what it knows. Applying the plan needs a quorum.
 	_ = r.catchUp(ctx)
+
+	// The loads are about to change, and a rebalance would take bandwidth from a drain. This is no error, so that
+	// a rebalance can run on a schedule.
+	if reason := r.reasonToPostponeRebalance(); reason != "" {
+		return toProposal(&placement.Plan{Unplaced: []placement.UnplacedData{{Node: r.cfg.Self, Reason: reason}}}), nil
+	}
 
 	// Idle sessions bring no load, so their sizes matter only if bytes are to be evened out.
 	window := hotWindowOf(opts.GetHotWindowMs())
@@ -366,6 +372,19 @@ func (r *Runner) ProposeRebalance(
 	}
 	p.Unplaced = append(p.Unplaced, notes...)
 	return toProposal(p), nil
+}
+
+// reasonToPostponeRebalance names a plan that a new rebalance must wait for, or returns "".
+func (r *Runner) reasonToPostponeRebalance() string {
+	for _, p := range r.activePlans() {
+		switch {
+		case p.GetKind() != drainKind:
+			return "another rebalance is running; plan again when it has ended"
+		case p.GetState() == planRunning: // a paused drain may wait forever for its node
+			return r.nodeRecord(toNodeID(p.GetNode())).Name + " is being drained; plan again when that has ended"
+		}
+	}
+	return ""
 }
 
 // Apply starts a rebalance and returns its plan ID. It returns paging.ErrInvalid,

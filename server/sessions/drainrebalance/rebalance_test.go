@@ -361,3 +361,81 @@ func TestRebalanceCountsSpilledBlocks(t *testing.T) {
 		}
 	})
 }
+
+// rebalanceByDefault plans and applies a rebalance, and returns the proposal.
+func (m *testNode) rebalanceByDefault() *kvtierv1.PlanProposal {
+	t := m.tc.T
+	t.Helper()
+	proposal, err := m.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if steps := proposalSteps(proposal); len(steps) > 0 {
+		id, err := m.runner.Apply(t.Context(), steps, nil, "operator")
+		if err != nil {
+			t.Fatal(err)
+		}
+		m.waitForPlanState(id, planDone)
+	}
+	return proposal
+}
+
+// Draining each node in turn leaves the last one without sessions, until a rebalance.
+func TestRebalanceAfterRollingDrain(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		via := tc.Nodes[0]
+		for i := range 12 {
+			tc.Nodes[i%3].createSession(fmt.Sprint("s", i), 10+i, 2)
+		}
+		if plan := via.rebalanceByDefault(); len(plan.GetSteps()) > 0 {
+			t.Errorf("a balanced cluster got the plan %v", plan)
+		}
+
+		for _, m := range tc.Nodes {
+			via.mustDrain(m)
+			if err := via.runner.Undrain(t.Context(), m.ID, "operator"); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		via.rebalanceByDefault()
+		for _, m := range tc.Nodes {
+			if n := len(via.runner.sessionsOf(m.ID)); n != 4 {
+				t.Errorf("node %d has %d sessions, want 4", m.Index, n)
+			}
+		}
+	})
+}
+
+// A scheduled rebalance leaves a running drain alone, and afterwards gives the drained node nothing.
+func TestRebalanceWaitsForOtherPlans(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
+		via, drained := tc.Leader(), tc.Follower()
+		expectPostponed := func(reason string) {
+			t.Helper()
+			plan := via.rebalanceByDefault()
+			if len(plan.GetSteps()) > 0 || !strings.Contains(fmt.Sprint(plan.GetUnplaced()), reason) {
+				t.Errorf("got the plan %v, want only the note %q", plan, reason)
+			}
+		}
+
+		id, _ := startSlowRebalance(tc, via, via)
+		expectPostponed("another rebalance is running")
+		if _, err := via.runner.Cancel(t.Context(), id, "operator"); err != nil {
+			t.Fatal(err)
+		}
+		waitForMigrationsToEnd(tc, via)
+
+		drained.put(1, 100)
+		id = via.startDrain(drained, throttledOptions)
+		expectPostponed("is being drained")
+		via.waitForPlanState(id, planDone)
+
+		if plan := via.rebalanceByDefault(); len(plan.GetSteps()) == 0 || len(via.runner.sessionsOf(drained.ID)) > 0 {
+			t.Errorf("after the drain, got the plan %v; want steps that avoid the drained node", plan)
+		}
+	})
+}

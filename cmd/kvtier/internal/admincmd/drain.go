@@ -375,7 +375,8 @@ func newUndrain(out *cli.Output) *cobra.Command {
 		Use:   "undrain NODE",
 		Short: "Return a draining or drained node to service",
 		Long: `Cancel any running drain of the node and return it to service. The node publishes its
-blocks again and accepts new sessions. Data that was already moved is not moved back.`,
+blocks again and accepts new sessions. Data that was already moved is not moved back, and
+conversations stay where they are, so follow this with "kvtier rebalance".`,
 		Example: "  kvtier undrain gpu-7",
 		Args:    cli.OneArg("a node"),
 
@@ -413,5 +414,6 @@ func undrainMessage(name string, nodes nodeList) string {
 	if i >= 0 && (!nodes[i].InGossip || nodes[i].State == "down") {
 		return fmt.Sprintf("node %s is undrained but not responding; it will rejoin when it restarts", name)
 	}
-	return fmt.Sprintf("node %s is back in service", name)
+	return fmt.Sprintf("node %s is back in service\n"+
+		"to give it its share of the sessions: kvtier rebalance plan -f FILE && kvtier rebalance apply FILE", name)
 }

@@ -113,6 +113,7 @@ func TestUndrainMessage(t *testing.T) {
 
 	for name, inService := range map[string]bool{"a": true, "b": false, "c": false, "0badcafe": false, "new": true} {
 		if got := undrainMessage(name, nodes); strings.Contains(got, "back in service") != inService ||
+			strings.Contains(got, "kvtier rebalance") != inService ||
 			strings.Contains(got, "when it restarts") == inService {
 			t.Errorf("node %s: got message %q, want in service = %v", name, got, inService)
 		}

@@ -54,7 +54,8 @@ func newRebalancePlan(out *cli.Output) *cobra.Command {
 		Long: `Print which sessions should migrate, where to and why. With -f, also write the plan to a
 file that you can edit and pass to apply. By default, the plan evens out the sessions
 in use, and ignores idle ones. If you set a weight, it evens out the weighted sum of session
-bytes, sessions in use and hit traffic instead. A full node can receive sessions.`,
+bytes, sessions in use and hit traffic instead. A full node can receive sessions. While a
+drain or another rebalance is running, the plan is empty.`,
 		Example: `  kvtier rebalance plan
   kvtier rebalance plan --hot-sessions 1 --bytes 0.5 -f plan.yaml`,
 		Args: cli.NoArgs,
@@ -207,7 +208,7 @@ func newRebalanceApply(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Short: "Run a plan and show its progress",
 		Long: `Run a plan file written by "rebalance plan". Sessions that have moved since then are
 skipped. The plan continues if this command is interrupted; see "rebalance status" and
-"rebalance cancel".`,
+"rebalance cancel". An empty plan succeeds, and changes nothing.`,
 		Example: "  kvtier rebalance apply plan.yaml\n  kvtier rebalance apply plan.yaml --max-bandwidth 1GiB/s --deadline 1h",
 		Args:    cli.OneArg("a plan file"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -233,6 +234,11 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 					return err
 				}
 
+				// The cluster remembers only its latest plans, so a schedule must not fill that list with empty ones.
+				if len(steps) == 0 {
+					return reportEmptyPlan(out)
+				}
+
 				id, err := adminClient.ApplyPlan(ctx, steps, options)
 				if err != nil {
 					return err
@@ -245,6 +251,18 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 	target.Bind(cmd)
 	limits.bind(cmd, 0)
 	return cmd
+}
+
+// reportEmptyPlan prints the result of a rebalance that has no steps.
+func reportEmptyPlan(out *cli.Output) error {
+	if out.IsJSON() {
+		return out.JSON(&kvtierv1.PlanStatus{Record: &kvtierv1.PlanRecord{
+			Kind:  kvtierv1.PlanKind_PLAN_KIND_REBALANCE,
+			State: kvtierv1.PlanState_PLAN_STATE_DONE,
+		}})
+	}
+	_, err := fmt.Fprintln(out.W, "rebalance: nothing to move")
+	return err
 }
 
 // planPollInterval is how often followPlan refreshes.
