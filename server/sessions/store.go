@@ -372,6 +372,9 @@ func (p chunkDB) read(session string, epoch, from, to uint64) (hashes []paging.B
 
 		// Where chunks overlap, the one that starts later wins.
 		hashes = hashes[:first-from]
+		if n := len(v) / hashBytes; len(hashes)+n > cap(hashes) {
+			hashes = slices.Grow(hashes, max(n, len(hashes))) // append would grow a long chain in small steps
+		}
 		for ; len(v) > 0; v = v[hashBytes:] {
 			hashes = append(hashes, paging.BlockHash(v[:hashBytes]))
 		}

@@ -103,7 +103,8 @@ func TestUsageOfPartlyEvictedSessions(t *testing.T) {
 			time.Sleep(5 * time.Second) // for the claims
 
 			u := owner.svc.localUsage("t/" + name)
-			if u.GetAbsentBlocks() != uint64(length-test.local) || u.GetSpilledBytes() != uint64(test.spilled*pageBytes) {
+			wantAbsent, wantSpilled := uint64(length-test.local), uint64(test.spilled*pageBytes)
+			if u.GetAbsentBlocks() != wantAbsent || u.GetSpilledBytes() != wantSpilled {
 				t.Errorf("%+v: usage = %v", test, u)
 			}
 			family, _ := owner.svc.family(owner.svc.records.get("t/" + name))

@@ -383,7 +383,7 @@ func (r *Runner) gatherDrainUsage(
 }
 
 // gatherUsage collects the planner's input, and sizes the sessions used within window. If onlyNodes is not empty, it
-// includes just those nodes' sessions. Nodes that do not respond in time are treated as down. The notes tell the
+// sizes just those nodes' sessions. Nodes that do not respond in time are treated as down. The notes tell the
 // operator what is missing.
 func (r *Runner) gatherUsage(
 	ctx context.Context,
@@ -477,8 +477,8 @@ func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse)
 	node.SessionBytes = int64(min(sessionBytes, usedBytes) + resp.GetSpilledBytes())
 }
 
-// gatherSessions returns the active sessions of the given nodes, or of all nodes. It sizes those used within window,
-// and counts by owner the ones for which the time ran out.
+// gatherSessions returns the active sessions that were used within window, and all those of the given nodes. It sizes
+// the ones that a plan may copy, and counts by owner those for which the time ran out.
 func (r *Runner) gatherSessions(
 	ctx context.Context,
 	window time.Duration,
@@ -486,19 +486,19 @@ func (r *Runner) gatherSessions(
 ) (out []placement.SessionUsage, unsized map[ids.NodeID]int, err error) {
 	var toSize []placement.SessionUsage
 	r.eachSession(func(rec *dirstate.Session, now int64) {
-		session := describeSession(rec, now)
-		isSelected := len(onlyNodes) == 0 || slices.Contains(onlyNodes, session.Owner)
-
 		// A session that is already migrating cannot be planned.
-		if !isSelected || rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+		if rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 			return
 		}
 
-		// A drain copies the pages of a session for as long as its mirror is maintained.
-		isCopiedByDrain := len(onlyNodes) > 0 && session.Mirrored && session.Idle <= tier.MirrorLifetime
-		if session.Idle < window || isCopiedByDrain {
+		session := describeSession(rec, now)
+		isRecent, isDrained := session.Idle < window, slices.Contains(onlyNodes, session.Owner)
+		switch {
+		case isRecent && (isDrained || len(onlyNodes) == 0):
 			toSize = append(toSize, session)
-		} else {
+		case isDrained && session.Mirrored && session.Idle <= tier.MirrorLifetime: // a drain copies its pages
+			toSize = append(toSize, session)
+		case isDrained || isRecent: // it must move, or counts as the load of a target
 			out = append(out, session)
 		}
 	})

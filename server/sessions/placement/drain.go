@@ -22,6 +22,7 @@ func PlanDrain(u *Usage, node ids.NodeID, o Options) (*Plan, error) {
 		return nil, fmt.Errorf("drain %s: %w", node.Short(), ErrUnknownNode)
 	}
 	l.nodes[from].isTarget = false
+	l.nodes[from].isLeaving = true
 	l.recomputeShares()
 
 	var sessions []int

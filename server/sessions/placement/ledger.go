@@ -30,6 +30,7 @@ type ledger struct {
 type nodeEntry struct {
 	usage     *NodeUsage
 	isTarget  bool    // may receive data
+	isLeaving bool    // is being drained, so the targets will share its load
 	bytes     int64   // bytes that belong to sessions
 	hot       int64   // sessions used within Options.HotWindow
 	empty     int64   // idle sessions without a size that a drain has placed here
@@ -132,10 +133,13 @@ func (l *ledger) recomputeShares() {
 	l.total.budget = 0
 	l.total.targets = 0
 	for i := range l.nodes {
-		if e := &l.nodes[i]; e.isTarget {
+		e := &l.nodes[i]
+		if e.isTarget || e.isLeaving {
 			l.total.bytes += e.bytes
 			l.total.hot += e.hot
 			l.total.traffic += e.traffic
+		}
+		if e.isTarget {
 			l.total.budget += e.usage.Budget.Sum()
 			l.total.targets++
 		}
