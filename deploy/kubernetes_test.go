@@ -637,6 +637,11 @@ func (r *release) testReplaceServer(t *testing.T) {
 	r.follow(t, "kvtier nodes remove")
 	r.checkMembers(t)
 
+	// The CronJob is not part of the release, because its scheduled runs would disturb the later steps.
+	r.shell(t, r.template("rebalance.yaml", "rebalance.enabled=true")+" | kubectl create -f -")
+	t.Log(r.follow(t, "cronjob/kvtier-rebalance"))
+	kubectl(t, "delete", "cronjob/kvtier-rebalance", "--cascade=foreground")
+
 	startEngine(t, "new", "gpu-4").awaitHit(t, 'c')
 	for session := range r.sessions {
 		r.appendBlock(t, session, r.serverNames()...)

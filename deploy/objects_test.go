@@ -56,6 +56,7 @@ func TestChartObjects(t *testing.T) {
 		voterPod = "StatefulSet/kvtier-voter.spec.template.spec"
 		nodePod  = "DaemonSet/kvtier.spec.template.spec"
 		jobPod   = "Job.spec.template.spec"
+		cronJob  = "CronJob/kvtier-rebalance.spec"
 		ingress  = "NetworkPolicy/kvtier.spec.ingress"
 	)
 
@@ -80,6 +81,19 @@ func TestChartObjects(t *testing.T) {
 				nodePod:  "DIRECTORY_ONLY",
 			},
 		},
+		{
+			name: "the CronJob asks the voters, as an operator, and no Service lists its pod",
+			values: "rebalance.enabled=true,rebalance.applyArgs={--max-bandwidth=1GiB/s},voters.enabled=true," +
+				"nodeSelector.gpu=yes,tls.operatorSecret=own,podLabels.team=a",
+			has: words{
+				cronJob: "concurrencyPolicy:Forbid --address=kvtier-voter. --tls-name=kvtier.default.svc " +
+					"secretName:own} --max-bandwidth=1GiB/s key:gpu,operator:NotIn component:rebalance " +
+					"instance:kvtier team:a automountServiceAccountToken:false readOnlyRootFilesystem:true",
+			},
+			lacks: words{cronJob: "io/name:kvtier, hostPath"},
+		},
+		{name: "the CronJob is optional", values: "ram=1Gi", lacks: words{cronJob: "schedule"}},
+		{name: "the values of 0.4 have no CronJob", values: "rebalance=null", lacks: words{cronJob: "schedule"}},
 		{
 			name:   "voters have memory for the directory and a quarter of the index",
 			values: "voters.enabled=true,ram=1Ti",
@@ -109,8 +123,11 @@ func TestChartObjects(t *testing.T) {
 		{
 			name:   "a policy without sources admits only the release",
 			values: "networkPolicy.enabled=true",
-			has:    words{ingress + ".0": "instance:kvtier [node,never-voting-node,voter,init]", ingress + ".1": "null"},
-			lacks:  words{ingress: "namespaceSelector"},
+			has: words{
+				ingress + ".0": "instance:kvtier [node,never-voting-node,voter,init,rebalance]",
+				ingress + ".1": "null",
+			},
+			lacks: words{ingress: "namespaceSelector"},
 		},
 		{
 			name:   "engines reach neither the peer ports nor the metrics",

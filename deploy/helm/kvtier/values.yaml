@@ -33,6 +33,16 @@ voters:
 # disks end with their server, because purges no longer wait for that node. Empty for never.
 removeAfterStop: ""
 
+# A CronJob that evens out the sessions in use, so that new and restarted servers get their share of the
+# conversations. It needs tls.operatorSecret. On a balanced cluster, and during a drain, it does nothing.
+rebalance:
+  enabled: false
+  schedule: "*/10 * * * *"
+  # Further flags for "kvtier rebalance plan", such as [--slack=0.25].
+  planArgs: []
+  # Further flags for "kvtier rebalance apply", such as [--max-bandwidth=1GiB/s].
+  applyArgs: []
+
 # Size of the RAM tier.
 ram: 16Gi
 # The node's requests and limits. Its CPU request and its memory are derived from ram and disks unless
@@ -42,7 +52,7 @@ resources: {}
 # RAM tier counts against the pod until the last engine has unmapped it. This reserves no memory.
 podMemoryLimit: ""
 
-# Resources of the init Job and of the init containers.
+# Resources of the Jobs and of the init containers.
 helperResources:
   requests: {cpu: 10m, memory: 64Mi}
   limits: {cpu: 500m, memory: 128Mi}
@@ -117,7 +127,7 @@ socket:
 engineNamespaces: []
 
 tls:
-  # Secrets with tls.crt, tls.key and ca.crt, for the nodes and for the init Job.
+  # Secrets with tls.crt, tls.key and ca.crt, for the nodes and for the Jobs.
   nodeSecret: kvtier-node-tls
   operatorSecret: kvtier-operator-tls
   # Have cert-manager create a CA for this release alone, and create and renew both Secrets.
@@ -192,7 +202,7 @@ tolerations:
   - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
 priorityClassName: ""
 podAnnotations: {}
-# These three apply to the nodes, the voters and the init Job. The contexts of the pod and of its kvtier
+# These three apply to the nodes, the voters and the Jobs. The contexts of the pod and of its kvtier
 # containers are merged over the chart's own, such as {seLinuxOptions: {type: spc_t}}. Before you change
 # runAsUser, give the files in statePath and on the disks to that user.
 podLabels: {}

@@ -21,7 +21,7 @@ spec:
         - podSelector:
             matchLabels: {app.kubernetes.io/instance: {{ .Release.Name }}}
             matchExpressions:
-              - {key: app.kubernetes.io/component, operator: In, values: [node, never-voting-node, voter, init]}
+              - {key: app.kubernetes.io/component, operator: In, values: [node, never-voting-node, voter, init, rebalance]}
     {{- $clients := .Values.networkPolicy.clients | default list }}
     {{- range .Values.engineNamespaces }}
     {{- $clients = append $clients (dict "namespaceSelector" (dict "matchLabels" (dict "kubernetes.io/metadata.name" .))) }}
