@@ -2,7 +2,7 @@
 
 .PHONY: bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-sglang bench-plots \
 	gpu-check test-bench test-bench-record test-bench-scale test-bench-peers test-bench-vllm test-bench-cluster \
-	test-bench-sglang test-bench-plots bench-studies bench-load test-bench-load
+	test-bench-sglang test-bench-plots bench-studies bench-load test-bench-load bench-abandoned
 
 # Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
 SCALE        ?= 1
@@ -63,6 +63,11 @@ bench-studies: build $(PINNED)/ready ## Run every case of the studies of hit rat
 		./tier ./server/cluster ./internal/e2e
 	$(call wheel-pytest,$(PINNED)) -s -m '' $(call engine-tests,engine_vllm_hybrid_prefill.py)
 	$(call wheel-pytest,$(PINNED)) -s -m '' $(call engine-tests,engine_vllm_capacity.py)
+
+SESSIONS ?= 10000
+
+bench-abandoned: build ## Plan a rebalance and drain a node among SESSIONS finished conversations of 128k tokens (needs 10 GB of disk)
+	KVTIER_ABANDONED=$(SESSIONS) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 1h -v -run TestAbandonedSessions ./internal/e2e
 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py
