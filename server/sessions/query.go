@@ -399,6 +399,9 @@ func (s *Service) FindNode(name string) (ids.NodeID, error) {
 		len(found), name, strings.Join(candidates, ", "), paging.ErrInvalid)
 }
 
+// usageCallSessions is small, because a call that runs out of time loses the sizes of all its sessions.
+const usageCallSessions = 64
+
 // SessionUsage asks the owners, in parallel, which tiers hold the sessions' blocks. Each owner works in the given
 // order. Unknown sessions are omitted, and so are those that their owner has not reported when ctx ends.
 func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[string]*kvtierv1.SessionUsage, error) {
@@ -420,7 +423,7 @@ func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[stri
 	var calls sync.WaitGroup
 	for owner, all := range byOwner {
 		calls.Go(func() {
-			for chunk := range slices.Chunk(all, maxPageSize) {
+			for chunk := range slices.Chunk(all, usageCallSessions) {
 				usages := s.getOwnerUsage(ctx, owner, chunk)
 				mu.Lock()
 				for i, usage := range usages {
