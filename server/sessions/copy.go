@@ -61,7 +61,7 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 		switch {
 		case errors.Is(err, errUnreadable):
 			event.Failure = migrate.Unreadable
-		case event.Failure == migrate.NoSpace && mg.isForDrain():
+		case event.Failure == migrate.NoSpace && m.isForDrain(&mg.opts):
 			// A session needs no room. Query again, as after a lost page, and leave the pages behind.
 			mg.mu.Lock()
 			mg.targetIsFull = true

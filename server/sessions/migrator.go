@@ -383,7 +383,12 @@ func (m *migrator) startLocal(
 	// starts. But the query makes the target adopt the blocks that it has borrowed.
 	var err error
 	plan := &kvtierv1.MigrationPlan{Session: m.sessionInfo(rec)}
-	if !opts.movesOnlyOwnership(rec) {
+	switch {
+	case opts.movesOnlyOwnership(rec):
+	case m.isForDrain(&opts) && !req.GetDryRun():
+		// Nobody reads a drain's estimates, and they would walk thousands of abandoned chains.
+		_, err = m.queryForEstimate(ctx, rec, []paging.BlockHash{decodeChainEnd(rec.GetChain()).Tip}, to)
+	default:
 		plan, err = m.estimate(ctx, rec, to, opts.rate, req.GetDryRun())
 	}
 	if errors.Is(err, errTargetUnresponsive) {
@@ -458,6 +463,26 @@ func (m *migrator) launchPreempting(
 
 var errTargetUnresponsive = errors.New("the target is not responding")
 
+// queryForEstimate asks a target which blocks it lacks. It returns errTargetUnresponsive if there is no answer.
+func (m *migrator) queryForEstimate(
+	ctx context.Context,
+	rec *dirstate.Session,
+	hashes []paging.BlockHash,
+	to ids.NodeID,
+) (missingBlocks, error) {
+	missing, err := m.findMissing(ctx, rec, 0, hashes, to, false /* skipUnreadable */)
+	if errors.Is(err, paging.ErrUnavailable) {
+		err = fmt.Errorf("%w: %w", errTargetUnresponsive, err)
+	}
+	return missing, err
+}
+
+// isForDrain reports whether a migration with these options is a plan's, and moves its session off a cordoned node.
+func (m *migrator) isForDrain(opts *migrationOptions) bool {
+	self, _ := m.nodeRecord(m.cfg.Self)
+	return self.Cordoned() && opts.requester == ""
+}
+
 // estimate returns the size and expected duration of a migration. It probes the link only for a dry
 // run.
 func (m *migrator) estimate(
@@ -478,10 +503,8 @@ func (m *migrator) estimate(
 	}
 
 	// Only the blocks that the target lacks have to be copied, or else recomputed there.
-	missing, err := m.findMissing(ctx, rec, 0, hashes, to, false /* skipUnreadable */)
-	if errors.Is(err, paging.ErrUnavailable) {
-		return nil, fmt.Errorf("%w: %w", errTargetUnresponsive, err)
-	} else if err != nil {
+	missing, err := m.queryForEstimate(ctx, rec, hashes, to)
+	if err != nil {
 		return nil, err
 	}
 
