@@ -2,7 +2,8 @@
 
 .PHONY: bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-sglang bench-plots \
 	gpu-check test-bench test-bench-record test-bench-scale test-bench-peers test-bench-vllm test-bench-cluster \
-	test-bench-sglang test-bench-plots bench-studies bench-load test-bench-load bench-abandoned
+	test-bench-sglang test-bench-plots bench-studies bench-load test-bench-load bench-abandoned \
+	bench-sessions test-bench-sessions
 
 # Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
 SCALE        ?= 1
@@ -52,6 +53,13 @@ bench-load: build $(ENGINES)/ready $(PLOTS)/ready ## Plot the time to first toke
 bench-sglang: build $(ENGINES)/ready ## Compare SGLang's prefill with kvtier and with HiCache (about half an hour)
 	OMP_NUM_THREADS=1 GOMAXPROCS=1 PYTHONPATH=bench/scripts:client/python/src:client/python/tests/support:$(ENGINES)/sglang \
 		$(ENGINE_PYTHON) -m hicache --json $(RESULTS)/sglang.json $(BENCHFLAGS)
+
+# CASES selects by WINDOW/SCENARIO/HANDLING, as "go test -run" does. BENCHFLAGS=-tiny runs at a tiny size.
+CASES ?=
+
+bench-sessions: ## Compare rebalances and drains with doing nothing and with consistent hashing, in fake time (15 minutes)
+	$(GO_TEST) -tags e2e -count=1 -timeout 2h -v -run 'TestBenchmark/$(CASES)' ./bench/sessions \
+		-args -results "$$(realpath -m $(RESULTS)/sessions.json)" -build '$(VERSION)' $(BENCHFLAGS)
 
 # The test suites run one small case of each study. Each Go test that calls testutil.StudyCases belongs here.
 GO_STUDIES := ClusterHitsLikeOneCache|SimulatorPredictsThreeNodes|WindowedPrefill|GrantsOnPublicTraces
@@ -131,6 +139,10 @@ test-bench-cluster: $(ENGINES)/ready
 test-bench-load: $(ENGINES)/ready
 	rm -f $(TINY)/results/load.json
 	$(RUN_TINY) bench-load BENCHFLAGS="'tiny-*'"
+
+test-bench-sessions:
+	rm -f $(TINY)/results/sessions.json
+	$(RUN_TINY) bench-sessions CASES=2 BENCHFLAGS=-tiny
 
 # Every system, and every scenario.
 TINY_SGLANG_CASES := two-engines-disk/* windowed/kvtier-exclusive recurrent/write_back recurrent/kvtier-exclusive \
