@@ -14,7 +14,7 @@ import json
 import os
 import re
 import statistics
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -58,6 +58,45 @@ SCORED_MODELS = ("dense", "windowed", "recurrent")
 # These scenarios get no verdict, because they did not run against the best configuration of a peer.
 WITHDRAWN = {"vLLM": ("windowed", "recurrent"), "SGLang": ("two-engines", "two-engines-disk")}
 
+# The events of `make bench-sessions`. An event's last handling is the one that the guides recommend.
+EVENTS = {
+    "hot-spot": ("hash", "nothing", "rebalance"),
+    "scale-out": ("hash", "nothing", "rebalance"),
+    "rolling-restart": ("hash", "nothing", "drain", "drain-rebalance"),
+    "scale-in": ("hash", "nothing", "drain"),
+}
+HANDLINGS = {
+    "hash": "consistent hashing",
+    "nothing": "doing nothing",
+    "rebalance": "rebalance",
+    "drain": "drain",
+    "drain-rebalance": "drain and rebalance",
+}
+SESSIONS_PAGE_BYTES = 4096
+
+Measure = Callable[[Result], float]  # of one run
+
+
+def prefill_over_minimum(run: Result) -> float:
+    return run["prefill_tokens"] / run["minimum_tokens"]
+
+
+def peer_pages(run: Result) -> float:
+    return run["peer_pages"] / run["requests"]
+
+
+BALANCER_FIGURES: dict[str, Measure] = {
+    "Prefill over the minimum": prefill_over_minimum,
+    "Disk writes per saved block": lambda run: run["written_pages"] / run["saved_pages"],
+    "Pages from peers per request": peer_pages,
+}
+EVENT_FIGURES: dict[str, Measure] = {
+    "Busiest server's share": lambda run: max(run["requests_by_server"]) / sum(run["requests_by_server"]),
+    "Prefill over the minimum": prefill_over_minimum,
+    "Next turn's recomputed blocks": lambda run: run["recomputed_blocks"] / run["returned"],
+    "Pages from peers per request": peer_pages,
+}
+
 VLLM_MODES = {
     "none": "No connector",
     "offloading_cpu": "vLLM's offloading, CPU tier",
@@ -100,8 +139,9 @@ class Results:
     """The committed result files."""
 
     def __init__(self) -> None:
-        self.kvtier, self.peers, self.vllm, self.sglang = (
-            json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm", "sglang")
+        self.kvtier, self.peers, self.vllm, self.sglang, self.sessions = (
+            json.loads((RESULTS / f"{name}.json").read_text())
+            for name in ("kvtier", "peers", "vllm", "sglang", "sessions")
         )
         self.load = load_report.read(RESULTS / "load.json")
         cluster = RESULTS / "cluster.json"
@@ -158,6 +198,10 @@ class Results:
         """Return a count of a case of `make bench-sglang`, for each window in which it has run."""
         runs = self.sglang["cases"].get(f"{scenario}/{system}", {"runs": []})["runs"]
         return {run["window"]: run[key] for run in runs}
+
+    def session_figures(self, scenario: str, handling: str, figure: Callable[[Result], float]) -> dict[int, float]:
+        """Return a figure of a case of `make bench-sessions`, for each window in which it has run."""
+        return {run["window"]: figure(run) for run in self.sessions["runs"].get(f"{scenario}/{handling}", [])}
 
 
 # The scoreboard.
@@ -352,7 +396,7 @@ def by_sglang_system(cell: Callable[[str, str], str]) -> dict[str, Callable[[str
     return {title: functools.partial(cell, system=system) for system, title in sglang_cases.SYSTEMS.items()}
 
 
-def divide_by_window(dividends: dict[int, int], divisors: dict[int, int]) -> list[float]:
+def divide_by_window(dividends: Mapping[int, float], divisors: Mapping[int, float]) -> list[float]:
     return [dividends[window] / divisors[window] for window in dividends if window in divisors]
 
 
@@ -387,6 +431,65 @@ def sglang_bytes_table(r: Results, title: str, keys: Sequence[str], digits: int)
         return " + ".join(medians) or "not run"
 
     return sglang_table(title, by_sglang_system(cell))
+
+
+def sessions_conditions_text(r: Results) -> str:
+    runs = [run for case in r.sessions["runs"].values() for run in case]
+    dates = " and ".join(sorted({run["date"] for run in runs}))
+    builds = " and ".join(sorted({f"`{run['kvtier']}`" for run in runs}))
+    size = r.sessions["size"]
+    return (
+        f"Measured on {dates} with {size['copies']} copies of {r.sessions['workload']} and build {builds}.\n"
+        f"After a warm-up of {size['warm_up']:,} requests, a run counts {size['minutes']} minutes, "
+        f"or {format_range((run['requests'] for run in runs), 0)} requests.\n"
+        f"A node's RAM holds {size['ram_mib'] * MIB // SESSIONS_PAGE_BYTES:,} blocks of 2,048 tokens, "
+        f"and an engine's cache {size['engine_blocks']}."
+    )
+
+
+def session_cells(r: Results, scenario: str, handling: str, figures: Iterable[Measure]) -> list[str]:
+    return [format_runs(list(r.session_figures(scenario, handling, figure).values())) for figure in figures]
+
+
+def session_ratios(r: Results, scenario: str, handling: str, baseline: str, figure: Measure) -> list[float]:
+    return divide_by_window(*(r.session_figures(scenario, each, figure) for each in (handling, baseline)))
+
+
+def session_ids_table(r: Results) -> str:
+    def rows(scenario: str, title: str) -> list[tuple[str, ...]]:
+        ratio = format_runs(session_ratios(r, scenario, "ids", "no-ids", prefill_over_minimum))
+        return [
+            (f"{title}, without IDs", *session_cells(r, scenario, "no-ids", BALANCER_FIGURES.values()), ""),
+            (f"{title}, with IDs", *session_cells(r, scenario, "ids", BALANCER_FIGURES.values()), ratio),
+        ]
+
+    header = ("Round-robin", *BALANCER_FIGURES, "Prefill over that without IDs")
+    return format_table(header, rows("round-robin", "RAM only") + rows("large-disks", "Large disks"))
+
+
+def event_title(event: str, handling: str) -> str:
+    return f"{event.capitalize()}: {HANDLINGS[handling]}"
+
+
+def events_table(r: Results) -> str:
+    rows = [
+        (event_title(event, handling), *session_cells(r, event, handling, EVENT_FIGURES.values()))
+        for event, handlings in EVENTS.items()
+        for handling in handlings
+    ]
+    return format_table(("", *EVENT_FIGURES), rows)
+
+
+def event_verdicts_table(r: Results) -> str:
+    def row(event: str, handling: str, baseline: str) -> tuple[str, ...]:
+        ratios = (session_ratios(r, event, handling, baseline, figure) for figure in EVENT_FIGURES.values())
+        cells = (f"{format_runs(each)} {format_verdict(each)}".strip() for each in ratios)
+        return event_title(event, handling), HANDLINGS[baseline].capitalize(), *cells
+
+    rows = [
+        row(event, handlings[-1], baseline) for event, handlings in EVENTS.items() for baseline in ("nothing", "hash")
+    ]
+    return format_table(("Over the baseline's", "Baseline", *EVENT_FIGURES), rows)
 
 
 def vllm_table(r: Results) -> str:
@@ -525,6 +628,10 @@ TABLES = CLUSTER_TABLES | {
     "load_capacity": lambda r: load_report.capacity_table(r.load),
     "load_agents": lambda r: load_report.agents_table(r.load),
     "load_hits": lambda r: load_report.hits_table(r.load),
+    "sessions_conditions": sessions_conditions_text,
+    "session_ids": session_ids_table,
+    "events": events_table,
+    "event_verdicts": event_verdicts_table,
     "vllm": vllm_table,
     "peers": peers_table,
     "baselines": baselines_table,
