@@ -46,6 +46,17 @@ type refetch struct {
 	failure paging.Reason // why the last attempt has failed
 }
 
+// minGatherWeight is what a shorter chain counts for, so that the callers who wait for a Gather are bounded too.
+const minGatherWeight = 64
+
+// weight returns r's part of refetchQueue.blocks.
+func (r *refetch) weight() int {
+	if r.ended != nil {
+		return max(len(r.hashes), minGatherWeight)
+	}
+	return len(r.hashes)
+}
+
 // onArrival is what a block gets once it has been read again.
 type onArrival struct {
 	reader    *refetch
@@ -69,9 +80,8 @@ func (q *refetchQueue) expect(key uint64, r *refetch, mirrored bool) {
 // Gather is like Adopt, but also reads the blocks that this node has never had, from its peers or the object store.
 // hashes is a chain from position first on. A Retain that follows also applies to the blocks that have yet to arrive.
 //
-// The reads run in the background, and wait returns once they have ended or ctx has. It returns paging.ErrNotFound
-// if a block has not arrived in about a minute of retries, paging.ErrUnavailable if the tenant has too many blocks
-// waiting, and the errors of Lookup.
+// The reads run in the background, and wait returns once they have ended or ctx has. It returns the errors of Lookup, and
+// paging.ErrUnavailable if a page has not arrived in about a minute of retries or the tenant has too many blocks waiting.
 func (h *Hierarchy) Gather(
 	ns paging.NamespaceID,
 	first int,
@@ -93,7 +103,7 @@ func (h *Hierarchy) Gather(
 		case <-r.ended:
 		}
 		if r.failure != paging.ReasonNone {
-			return fmt.Errorf("no node delivered block %d (%v): %w", first+r.arrived, r.failure, paging.ErrNotFound)
+			return fmt.Errorf("no node delivered block %d (%v): %w", first+r.arrived, r.failure, paging.ErrUnavailable)
 		}
 		return nil
 	}
@@ -105,9 +115,16 @@ func (h *Hierarchy) startGather(ns paging.NamespaceID, first int, hashes []pagin
 	defer h.mu.Unlock()
 
 	n, err := h.namespaceLocked(ns)
-	if err != nil || len(hashes) == 0 || h.cfg.Peers == nil {
+	if err != nil || h.cfg.Peers == nil {
 		return nil, err
 	}
+
+	// A read can end only where a hit can.
+	hashes = hashes[:max(0, len(hashes)-(first+len(hashes))%n.prefixStep)]
+	if len(hashes) == 0 {
+		return nil, nil //nolint:nilnil // as documented
+	}
+
 	queue := &n.tenant.refetches
 	if queue.blocks >= policy.MaxBorrows {
 		return nil, fmt.Errorf("too many blocks are waiting to be read from peers: %w", paging.ErrUnavailable)
@@ -131,7 +148,7 @@ func (h *Hierarchy) startGather(ns paging.NamespaceID, first int, hashes []pagin
 		return nil, nil //nolint:nilnil // as documented
 	}
 	r.hashes = slices.Clone(hashes)
-	queue.blocks += len(r.hashes)
+	queue.blocks += r.weight()
 	h.startRefetchLocked(r)
 	return r, nil
 }
@@ -179,7 +196,7 @@ func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.Block
 
 	if first < end {
 		r.hashes = slices.Clone(hashes[first:end])
-		queue.blocks += len(r.hashes)
+		queue.blocks += r.weight()
 		h.startRefetchLocked(r)
 	}
 }
@@ -280,7 +297,7 @@ func (h *Hierarchy) endRefetchLocked(r *refetch, forget bool) {
 			history.Update(key, read)
 		}
 	}
-	queue.blocks -= len(r.hashes)
+	queue.blocks -= r.weight()
 	if r.ended != nil {
 		close(r.ended)
 	}

@@ -29,9 +29,10 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 
 	event := migrate.Event{Kind: migrate.Copied, Number: action.Number}
 	err := notFound(mg.fullName)
+	var absent []paging.BlockHash
 	if m.records.get(mg.fullName) != nil {
 		// Without a requested tier, the blocks go to the target's RAM.
-		event.Bytes, err = m.copyBlocks(ctx, &missing, arrivedBytes, cluster.CopyOptions{
+		event.Bytes, absent, err = m.copyBlocks(ctx, &missing, arrivedBytes, cluster.CopyOptions{
 			To:      mg.to,
 			Purpose: kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
 			Tier:    cmp.Or(mg.opts.tier, paging.TierRAM),
@@ -55,6 +56,9 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 		if errors.Is(err, errUnreadable) || errors.Is(err, errTemporarilyUnreadable) {
 			mg.mu.Lock()
 			mg.skipUnreadable = true
+			for _, hash := range absent {
+				mg.timesAbsent[hash]++
+			}
 			mg.mu.Unlock()
 		}
 
@@ -83,29 +87,56 @@ var errUnreadable = errors.New("a page could not be read at the source")
 var errTemporarilyUnreadable = fmt.Errorf("pages are temporarily unreadable: %w", paging.ErrUnavailable)
 
 // copyBlocks copies the missing blocks, and adds their bytes to arrivedBytes as they reach the target. It returns
-// the bytes transferred and the first error, which includes that of any block.
+// the bytes transferred, the blocks that no source had, and the first error, which includes that of any block.
 func (e *env) copyBlocks(
 	ctx context.Context,
 	missing *missingBlocks,
 	arrivedBytes *atomic.Int64,
 	opts cluster.CopyOptions,
-) (sent int64, err error) {
+) (sent int64, absent []paging.BlockHash, err error) {
 	blocks := make([]cluster.Block, len(missing.rows))
 	for k, i := range missing.rows {
 		blocks[k] = missing.blocks[i]
 		blocks[k].Parts = missing.parts[i]
 	}
 
-	opts.OnBatch = func(_ int, bytes int64, reasons []paging.Reason) (err error) {
+	opts.OnBatch = func(first int, bytes int64, reasons []paging.Reason) (err error) {
 		arrivedBytes.Add(bytes)
 		sent += bytes
-		for _, reason := range reasons {
-			err = cmp.Or(err, replicationError(reason))
+		for i, reason := range reasons {
+			if reason == paging.ReasonNotFound || reason == paging.ReasonPartMissing {
+				absent = append(absent, blocks[first+i].Hash) // that says nothing about the rest, so the copy goes on
+			} else {
+				err = cmp.Or(err, replicationError(reason))
+			}
 		}
 		return err
 	}
 	err = e.cluster.Copy(ctx, blocks, opts)
-	return sent, err
+	if err == nil && len(absent) > 0 {
+		err = errUnreadable
+	}
+	return sent, absent, err
+}
+
+// giveUpAbsentBlocks makes those of the missing blocks unavailable that two copies have not found. The directory may
+// list an evicted block for longer than all attempts take. After only one, the block may just have moved to a peer.
+func (mg *migration) giveUpAbsentBlocks(missing *missingBlocks) {
+	mg.mu.Lock()
+	defer mg.mu.Unlock()
+
+	var rows []int
+	for _, i := range missing.rows {
+		block := &missing.blocks[i]
+		if mg.timesAbsent[block.Hash] < 2 {
+			rows = append(rows, i)
+			continue
+		}
+		missing.bytes -= int64(block.Namespace.Layout.BytesOf(missing.parts[i]))
+		missing.unavailable = append(missing.unavailable, i)
+	}
+	missing.rows = rows
+	slices.Sort(missing.unavailable)
 }
 
 // replicationError converts a block's failure reason into an error.

@@ -1,8 +1,8 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
@@ -31,44 +31,88 @@ func (e *env) adoptBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 	}
 }
 
+// maxGatherRuns bounds the reads that one gather starts in each namespace. A chain has more runs only if it is full of
+// gaps, and no hit reaches beyond the first of those.
+const maxGatherRuns = 64
+
 // gather starts copying a session's whole chain to this node, from wherever its pages are. wait is as for
 // tier.Hierarchy.Gather.
 func (e *env) gather(rec *dirstate.Session, chain []paging.BlockHash) (wait func(context.Context) error) {
+	family, err := e.family(rec)
+	if err != nil {
+		return func(context.Context) error { return err }
+	}
+
 	var waits []func(context.Context) error
-	family := e.familyIDs(rec)
+	start := func(ns *paging.Namespace, run blockRun) {
+		// The pages may be those of an engine that runs only on other nodes. If the registration fails, so does the read.
+		_, _ = e.tier.RegisterNamespace(ns)
+		waits = append(waits, e.tier.Gather(ns.ID(), run.first, chain[run.first:run.end], rec.GetMirror()))
+	}
+
+	// A read ends at its first gap. Engines of several tensor-parallel sizes may have taken turns, and blocks may have
+	// been lost, so each run needs a read of its own.
+	isFound := make([]bool, len(chain))
 	for _, ns := range family {
-		// Engines of several tensor-parallel sizes may each have stored a part of the chain.
-		first, end := 0, len(chain)
-		if len(family) > 1 {
-			first, end = e.rangeOnPeers(ns, chain)
+		for _, run := range e.findRuns(ns, chain) {
+			start(ns, run)
+			for i := run.first; i < run.end; i++ {
+				isFound[i] = true
+			}
 		}
-		if first < end {
-			waits = append(waits, e.tier.Gather(ns, first, chain[first:end], rec.GetMirror()))
-		}
+	}
+
+	// The rest may be in the object store, on an unreachable node, or too new for the directory. The read retries those.
+	if gap := slices.Index(isFound, false); gap >= 0 {
+		start(family[0], blockRun{gap, len(chain)})
 	}
 
 	return func(ctx context.Context) (err error) {
 		for _, wait := range waits {
-			err = errors.Join(err, wait(ctx))
+			err = cmp.Or(err, wait(ctx))
 		}
 		return err
 	}
 }
 
-// rangeOnPeers returns the shortest range of a chain that has all the blocks that peers list in one namespace.
-func (e *env) rangeOnPeers(ns paging.NamespaceID, chain []paging.BlockHash) (first, end int) {
+// blockRun is the range [first, end) of a chain.
+type blockRun struct{ first, end int }
+
+// findRuns returns the ranges of a chain that this node and its peers together have without a gap, in one namespace.
+func (e *env) findRuns(ns *paging.Namespace, chain []paging.BlockHash) (runs []blockRun) {
 	listed := make([]paging.PartSet, len(chain))
-	e.cluster.Locate(ns, chain, listed)
-	for i := range listed {
-		if listed[i].IsEmpty() {
-			continue
+	e.cluster.Locate(ns.ID(), chain, listed)
+
+	first, hasPages := 0, false
+	endRun := func(end int) {
+		if hasPages && len(runs) < maxGatherRuns {
+			runs = append(runs, blockRun{first, end})
 		}
-		if end == 0 {
-			first = i
-		}
-		end = i + 1
+		first, hasPages = end+1, false
 	}
-	return first, end
+	eachStoredBlock(e.tier.StoredParts, ns.ID(), chain, func(i int, stored paging.PartSet, _ paging.Tier) {
+		parts := stored.Union(listed[i])
+		if isPresent(ns, len(chain), i, parts) {
+			hasPages = hasPages || !parts.IsEmpty()
+		} else {
+			endRun(i)
+		}
+	})
+	endRun(len(chain))
+	return runs
+}
+
+// isPresent reports whether parts are enough for the block at a position, in a chain of the given length.
+//
+// Windows and states do not count, because engines save them for only a few blocks, and neither do the last blocks if
+// no hit can end there. One part is enough, because the other tensor-parallel ranks may run on other nodes.
+func isPresent(ns *paging.Namespace, length, position int, parts paging.PartSet) bool {
+	usableLength := length - length%ns.Layout.PrefixStep()
+	if position >= usableLength {
+		return true
+	}
+	needed := ns.Layout.NeededParts(usableLength, position, ns.Layout.AllParts().Minus(ns.Layout.TrailingParts()))
+	return needed.IsEmpty() || parts.Overlaps(needed)
 }
 
 // gatherForPriorityLocked gathers a session's chain in the background and raises it to the retention r, unless that
@@ -85,21 +129,33 @@ func (s *Service) gatherForPriorityLocked(rec *dirstate.Session, r *kvtierv1.Ret
 		return
 	}
 
+	// A running gather is enough, because a retention also reaches the blocks that have yet to arrive.
+	wasGathering := state.isGathering.Swap(true)
+	if wasGathering {
+		s.applyRetention(rec, r, chain, tier.RetainRaise)
+		return
+	}
+
 	chain = slices.Clone(chain)
 	wait := s.gather(rec, chain)
 	s.applyRetention(rec, r, chain, tier.RetainRaise)
 
 	s.runInBackground(func() {
 		err := wait(s.ctx)
+		if err != nil {
+			state.gatheredPriority.Store(0)
+		}
+		state.isGathering.Store(false)
+
+		// An edited history closes the session, and opens another with the same name.
 		current := s.records.get(rec.GetSession())
-		if s.ctx.Err() != nil || ownerOf(current) != s.cfg.Self {
+		if s.ctx.Err() != nil || ownerOf(current) != s.cfg.Self || current.GetFirstEpoch() != rec.GetFirstEpoch() {
 			return
 		}
 
 		// The last window or state has arrived only now, and an engine may have saved blocks that no node had.
 		s.retainBlocks(current, chain)
 		if err != nil {
-			state.gatheredPriority.Store(0)
 			s.puller.warn("cannot copy a session's blocks to its owner, so they lack its priority",
 				"session", rec.GetSession(), "error", err)
 		}
@@ -107,7 +163,7 @@ func (s *Service) gatherForPriorityLocked(rec *dirstate.Session, r *kvtierv1.Ret
 }
 
 // countLocalBlocks returns how many of the hashes, which start at position first of a session, precede the first block
-// that this node lacks. Windows and states do not count, because engines save them for only a few blocks.
+// that this node lacks.
 func (e *env) countLocalBlocks(rec *dirstate.Session, first int, hashes []paging.BlockHash) (int, error) {
 	family, err := e.family(rec)
 	if err != nil {
@@ -117,11 +173,8 @@ func (e *env) countLocalBlocks(rec *dirstate.Session, first int, hashes []paging
 	length := max(int(rec.GetChain().GetBlocks()), first+len(hashes))
 	isLocal := make([]bool, len(hashes))
 	for _, ns := range family {
-		required := ns.Layout.AllParts().Minus(ns.Layout.TrailingParts())
 		eachStoredBlock(e.tier.ReadableParts, ns.ID(), hashes, func(i int, stored paging.PartSet, _ paging.Tier) {
-			// One part is enough, because the other tensor-parallel ranks may run on other nodes.
-			needed := ns.Layout.NeededParts(length, first+i, required)
-			isLocal[i] = isLocal[i] || needed.IsEmpty() || stored.Overlaps(needed)
+			isLocal[i] = isLocal[i] || isPresent(ns, length, first+i, stored)
 		})
 	}
 

@@ -1,12 +1,15 @@
 package sessions
 
 import (
+	"errors"
 	"testing"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
 const followedBlocks = 40
@@ -126,6 +129,103 @@ func TestMirrorLagsUntilALostBlockIsSavedAgain(t *testing.T) {
 	})
 }
 
+func TestGatherContinuesAfterALostBlock(t *testing.T) {
+	t.Parallel()
+	withFollowedSession(t, func(t *testing.T, holder, owner *testNode) {
+		holder.Tiers.Drop(holder.tc.NamespaceID, chain(chainA, 5, 1))
+		time.Sleep(2 * time.Second) // for the claims
+		for range 20 {
+			owner.mustRetain("s", 90)
+		}
+		time.Sleep(2 * time.Minute)
+		got, failures := owner.countWithPriority(90), owner.Tiers.Metrics().AbandonedRefetches
+		if got != followedBlocks-1 || failures != 1 {
+			t.Errorf("%d blocks have the priority, after %d failed reads", got, failures)
+		}
+	})
+}
+
+// Engines of two tensor-parallel sizes have taken turns, and the new owner knows only one of them.
+func TestGatherCoversSiblingNamespaces(t *testing.T) {
+	t.Parallel()
+	withSiblings := func(tc *testCluster) {
+		tc.Namespace.Layout.ReshardFormat, tc.Namespace.Layout.TP = "heads", 1
+		tc.NamespaceID = tc.Namespace.ID()
+	}
+	withCluster(t, 2, withSiblings, func(t *testing.T, tc *testCluster) {
+		holder, owner, sibling := tc.Nodes[0], tc.Nodes[1], *tc.Namespace
+		sibling.Layout.TP = 2
+		_, err := holder.Tiers.RegisterNamespace(&sibling)
+		if err := errors.Join(err, holder.svc.announce(t.Context(), &sibling)); err != nil {
+			t.Fatal(err)
+		}
+
+		holder.mustOpen("s", nil)
+		for turn, ns := range []paging.NamespaceID{tc.NamespaceID, sibling.ID(), tc.NamespaceID} {
+			tc.NamespaceID = ns
+			holder.writeAndAppend("s", chainA, 10*turn, 10)
+		}
+		time.Sleep(3 * time.Second) // for the claims
+		owner.mustOpen("s", followingRequest)
+		owner.mustOpen("s", withPriority(90))
+		time.Sleep(5 * time.Second)
+		if got := owner.countWithPriority(90); got != 30 {
+			t.Errorf("%d of 30 blocks have the priority on the owner", got)
+		}
+	})
+}
+
+// The chain ends within a page, and its last state is on a node that is cut off.
+func TestMirrorLagsUntilTheLastStateArrives(t *testing.T) {
+	t.Parallel()
+	recurrent := func(tc *testCluster) {
+		tc.Namespace = tiertest.WindowModels[1].Namespace()
+		tc.NamespaceID = tc.Namespace.ID()
+	}
+	withCluster(t, 4, recurrent, func(t *testing.T, tc *testCluster) {
+		owner, holder, hashes := tc.Nodes[1], tc.Nodes[3], chain(chainA, 0, 37)
+		tc.Nodes[2].hasEngine.Store(true)
+		state := tier.ReserveRequest{Hashes: hashes[34:36], FirstBlock: 34, Parts: paging.PartsOf(0), Local: true}
+		holder.Save(state, clustertest.Page)
+		owner.Save(tier.ReserveRequest{Hashes: hashes, Parts: paging.PartsOf(1), Local: true}, clustertest.Page)
+		owner.mustOpen("s", nil)
+		if _, err := owner.append("s", 0, hashes); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(3 * time.Second) // for the claims
+
+		tc.Net.Isolate(holder.Index, len(tc.Nodes), true)
+		owner.mustOpen("s", withMirror)
+		time.Sleep(100 * time.Second)
+		if owner.getSession("s").GetMirrorLagBlocks() == 0 {
+			t.Error("no lag, although neither copy has a state")
+		}
+
+		tc.Net.Heal()
+		backup := owner.awaitMirror(37)
+		held, _, err := backup.Tiers.StoredParts(tc.NamespaceID, hashes[35:36], paging.PartSet{})
+		if err != nil || !held[0].Has(0) {
+			t.Errorf("the backup has the parts %v of the last page: %v", held, err)
+		}
+	})
+}
+
+// The adapters close and reopen a session whose history was edited.
+func TestGatherEndsWithItsSession(t *testing.T) {
+	t.Parallel()
+	withFollowedSession(t, func(t *testing.T, holder, owner *testNode) {
+		holder.Tiers.Drop(holder.tc.NamespaceID, chain(chainA, followedBlocks-1, 1))
+		owner.mustOpen("s", withPriority(50))
+		time.Sleep(10 * time.Second)
+		owner.closeSession("s")
+		owner.mustOpen("s", withPriority(90))
+		time.Sleep(2 * time.Minute)
+		if got := owner.countWithPriority(90); got > 0 {
+			t.Errorf("%d blocks of the closed session have the new one's priority", got)
+		}
+	})
+}
+
 func TestOperatorsMigrationCopiesScatteredPages(t *testing.T) {
 	t.Parallel()
 	withFollowedSession(t, func(t *testing.T, _, owner *testNode) {
@@ -172,5 +272,18 @@ func TestSessionsOnlyRaisePriorities(t *testing.T) {
 		target.writeAndAppend("other", chainA, 0, promptBlocks)
 		target.mustRetain("other", 5)
 		expect("RetainSession", target, 5, 20)
+	})
+}
+
+// On full nodes, the directory often lists a block for a moment after its holder has evicted it.
+func TestMigrationSkipsABlockWithAStaleClaim(t *testing.T) {
+	t.Parallel()
+	withFollowedSession(t, func(t *testing.T, holder, owner *testNode) {
+		time.Sleep(2 * time.Second) // for the claims
+		holder.Tiers.Drop(holder.tc.NamespaceID, chain(chainA, followedBlocks-1, 1))
+		target := owner.tc.Nodes[2]
+		if lost := owner.mustMigrate("s", target).GetLostBlocks(); lost != 1 || target.countOwned() != followedBlocks-1 {
+			t.Errorf("the target has %d blocks, and %d are reported as lost", target.countOwned(), lost)
+		}
 	})
 }

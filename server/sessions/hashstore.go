@@ -307,6 +307,7 @@ type sessionState struct {
 	// gatheredPriority is the priority for which the chain has been gathered on this node, or is being gathered. It
 	// returns to 0 if that fails, so that the next open tries again.
 	gatheredPriority atomic.Uint32
+	isGathering      atomic.Bool
 
 	committed atomic.Pointer[committedChain] // written under lock, read without it
 }

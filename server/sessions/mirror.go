@@ -227,8 +227,7 @@ func (m *mirrorer) run(fullName string, state *mirror) {
 
 		more, err := m.step(fullName, &progress, false /* hasGathered */)
 		if errors.Is(err, errNeedsGather) {
-			m.awaitGather(fullName)
-			more, err = m.step(fullName, &progress, true /* hasGathered */)
+			more, err = m.gatherAndStep(fullName, &progress)
 		}
 		if err == nil {
 			failures = 0
@@ -264,21 +263,32 @@ func (m *mirrorer) pauseAfterFailure(fullName string, err error) {
 	}
 }
 
-// errNeedsGather means that a step must be repeated after awaitGather, which may take too long to hold a permit.
+// errNeedsGather means that a step must be repeated after a gather, which may take too long to hold a permit.
 var errNeedsGather = errors.New("the owner must gather the session's blocks")
 
-// awaitGather copies a session's blocks to this node. The next step notices any that have not arrived.
-func (m *mirrorer) awaitGather(fullName string) {
+// gatherAndStep copies a session's blocks to this node, and then takes a step.
+func (m *mirrorer) gatherAndStep(fullName string, p *mirrorProgress) (more bool, err error) {
 	ctx, cancel := context.WithTimeout(m.ctx, mirrorStepTimeout)
 	defer cancel()
 
 	rec := m.records.get(fullName)
 	if rec == nil {
-		return
+		return false, notFound(fullName)
 	}
-	if chain, err := m.hashes.readAll(ctx, rec); err == nil {
-		_ = m.gather(rec, chain)(ctx)
+	chain, err := m.hashes.readAll(ctx, rec)
+	if err != nil {
+		return false, err
 	}
+	gatherErr := m.gather(rec, chain)(ctx)
+
+	// A step finds any missing block by itself, but not a window or state, without which no block may be usable.
+	if gatherErr != nil {
+		if local, _ := m.countLocalBlocks(rec, 0, chain); local == len(chain) {
+			p.next, p.copied = 0, 0
+			return false, fmt.Errorf("read the last window or state: %w", gatherErr)
+		}
+	}
+	return m.step(fullName, p, true /* hasGathered */)
 }
 
 // step copies the next blocks of a session, and reports whether more are left.
@@ -326,12 +336,13 @@ func (m *mirrorer) step(fullName string, p *mirrorProgress, hasGathered bool) (m
 		return false, err
 	}
 
-	// Every pass begins by gathering, because the count says nothing about the last window or state.
-	if !hasGathered && (p.next == 0 || local < len(hashes)) {
-		return false, errNeedsGather
-	}
 	if err := m.copyRange(ctx, rec, target.node, p.next, hashes[:local]); err != nil {
 		return false, err
+	}
+
+	// Every pass begins with a gather, because the count says nothing about the last window or state.
+	if !hasGathered && (p.next == 0 || local < len(hashes)) {
+		return false, errNeedsGather
 	}
 	p.next += uint64(local)
 
@@ -392,7 +403,7 @@ func (m *mirrorer) copyRange(
 	if err != nil {
 		return err
 	}
-	_, err = m.copyBlocks(ctx, &missing, new(atomic.Int64), cluster.CopyOptions{
+	_, _, err = m.copyBlocks(ctx, &missing, new(atomic.Int64), cluster.CopyOptions{
 		To:      node,
 		Purpose: kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR,
 		Tier:    paging.TierRAM,

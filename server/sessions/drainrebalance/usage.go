@@ -197,7 +197,7 @@ func (finder *replicaFinder) describeOrdinary(ns paging.NamespaceID, hashes ...p
 	var states []tier.BlockState
 	for _, hash := range hashes {
 		b := finder.r.tier.BlockState(paging.BlockID{Namespace: ns, Hash: hash})
-		if b.Rank != tier.RankGranted && b.Rank != tier.RankLow {
+		if !b.Parts.IsEmpty() && b.Rank != tier.RankGranted && b.Rank != tier.RankLow {
 			states = append(states, b)
 		}
 	}
