@@ -34,12 +34,14 @@ voters:
 removeAfterStop: ""
 
 # A CronJob that evens out the sessions in use, so that new and restarted servers get their share of the
-# conversations. It needs tls.operatorSecret. On a balanced cluster, and during a drain, it does nothing.
+# conversations. It needs tls.operatorSecret. It plans nothing on a balanced cluster or during a drain.
+# Use it only with session routing, because each move pins its session.
 rebalance:
   enabled: false
   schedule: "*/10 * * * *"
-  # Further flags for "kvtier rebalance plan", such as [--slack=0.25].
-  planArgs: []
+  # Flags for "kvtier rebalance plan". With the command's own defaults, the chance of which conversations were active in
+  # the last minute would cause moves in most runs.
+  planArgs: [--hot-window=10m, --slack=0.25]
   # Further flags for "kvtier rebalance apply", such as [--max-bandwidth=1GiB/s].
   applyArgs: []
 
