@@ -110,7 +110,12 @@ func (h *Hierarchy) Gather(
 }
 
 // startGather queues a refetch of a whole chain. It returns nil if there is nothing to read.
-func (h *Hierarchy) startGather(ns paging.NamespaceID, first int, hashes []paging.BlockHash, mirrored bool) (*refetch, error) {
+func (h *Hierarchy) startGather(
+	ns paging.NamespaceID,
+	first int,
+	hashes []paging.BlockHash,
+	mirrored bool,
+) (*refetch, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 

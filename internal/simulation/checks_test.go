@@ -665,17 +665,19 @@ func (w *world) checkPriority(s *session) error {
 		holders = append(holders, p.ownedParts(q))
 	}
 	owned := owner.ownedParts(q)
-	usable, usableOnOwner := q.ns.usablePrefix(q.blocks, holders), q.ns.usablePrefix(q.blocks, [][]paging.PartSet{owned})
+	usable := q.ns.usablePrefix(q.blocks, holders)
+	usableOnOwner := q.ns.usablePrefix(q.blocks, [][]paging.PartSet{owned})
 
 	// A purge or a disk fault may delete pages that the owner has already gathered.
-	mayHaveLostPages := owner.isFullFor(q.ns.Tenant) || w.mayBePurged(q.ns, s.created) || len(w.diskFaults(s.created)) > 0
-	if usableOnOwner < usable && !mayHaveLostPages {
-		return fmt.Errorf("%s has %d usable blocks of %s, and all nodes together %d", owner, usableOnOwner, s.name, usable)
+	mayHaveLostPages := w.mayBePurged(q.ns, s.created) || len(w.diskFaults(s.created)) > 0
+	if usableOnOwner < usable && !mayHaveLostPages && !owner.isFullFor(q.ns.Tenant) {
+		return fmt.Errorf("%s has %d usable blocks of %s, and all nodes %d", owner, usableOnOwner, s.name, usable)
 	}
 
 	hashes := q.hashes(usableOnOwner)
 	settings, err := owner.inside.Hierarchy.Settings(q.ns.id, hashes)
-	settings = slices.DeleteFunc(settings, func(b tier.BlockSettings) bool { return int(b.Retention.Priority) < s.priority })
+	isLower := func(b tier.BlockSettings) bool { return int(b.Retention.Priority) < s.priority }
+	settings = slices.DeleteFunc(settings, isLower)
 	stored := slices.DeleteFunc(owned[:usableOnOwner], paging.PartSet.IsEmpty)
 	if len(settings) < len(stored) {
 		return fmt.Errorf("%d of %d blocks of %s have its priority on %s", len(settings), len(stored), s.name, owner)

@@ -59,7 +59,8 @@ func TestSaveSkipsWhatAPeerKeeps(t *testing.T) {
 			p.save()
 			time.Sleep(time.Second)
 		}
-		if stored, skipped := p.stored(), p.saver.Tiers.Metrics().SkippedBlocks; stored != 0 || skipped != saves*promptBlocks {
+		stored, skipped := p.stored(), p.saver.Tiers.Metrics().SkippedBlocks
+		if stored != 0 || skipped != saves*promptBlocks {
 			p.T.Errorf("%d saves stored %d blocks and skipped %d", saves, stored, skipped)
 		}
 	})

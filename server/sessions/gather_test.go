@@ -24,7 +24,8 @@ func withPriority(priority uint32) func(*kvtierv1.OpenSessionRequest) {
 
 func (m *testNode) mustRetain(session string, priority uint32) {
 	m.tc.T.Helper()
-	req := &kvtierv1.RetainSessionRequest{Session: session, Tenant: "t", Retention: &kvtierv1.Retention{Priority: priority}}
+	req := &kvtierv1.RetainSessionRequest{Session: session, Tenant: "t"}
+	req.Retention = &kvtierv1.Retention{Priority: priority}
 	if _, err := m.svc.Retain(m.tc.T.Context(), req); err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -100,7 +101,7 @@ func TestLateMirrorHasTwoCopies(t *testing.T) {
 		owner.mustOpen("s", withMirror)
 		backup := owner.awaitMirror(followedBlocks)
 		if owner.countOwned() != followedBlocks || backup.countOwned() != followedBlocks {
-			t.Errorf("without a lag, the owner has %d blocks and the backup %d", owner.countOwned(), backup.countOwned())
+			t.Errorf("the owner has %d blocks and the backup %d", owner.countOwned(), backup.countOwned())
 		}
 
 		// The owner's copy counts as much as the backup's.
@@ -248,7 +249,8 @@ func TestSessionsOnlyRaisePriorities(t *testing.T) {
 			time.Sleep(2 * time.Second)
 			prompt, own := m.countWithPriority(promptPriority), m.countWithPriority(ownPriority)
 			if prompt != promptBlocks || own != blocks-promptBlocks {
-				t.Errorf("after %s, %d blocks have priority %d and %d have %d", step, prompt, promptPriority, own, ownPriority)
+				t.Errorf("after %s, %d blocks have priority %d and %d have %d",
+					step, prompt, promptPriority, own, ownPriority)
 			}
 		}
 
@@ -282,7 +284,8 @@ func TestMigrationSkipsABlockWithAStaleClaim(t *testing.T) {
 		time.Sleep(2 * time.Second) // for the claims
 		holder.Tiers.Drop(holder.tc.NamespaceID, chain(chainA, followedBlocks-1, 1))
 		target := owner.tc.Nodes[2]
-		if lost := owner.mustMigrate("s", target).GetLostBlocks(); lost != 1 || target.countOwned() != followedBlocks-1 {
+		lost := owner.mustMigrate("s", target).GetLostBlocks()
+		if lost != 1 || target.countOwned() != followedBlocks-1 {
 			t.Errorf("the target has %d blocks, and %d are reported as lost", target.countOwned(), lost)
 		}
 	})

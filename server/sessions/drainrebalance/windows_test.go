@@ -277,8 +277,14 @@ func (w *windowCluster) testGather(priority uint32, mirror bool) {
 		_, err := w.a.sessionService.Open(w.T.Context(), open)
 		w.noError(err)
 		w.expectHit(w.a, hashes, 0)
-		_, err = w.a.sessionService.Append(w.T.Context(),
-			&kvtierv1.AppendSessionRequest{Session: open.GetSession(), Tenant: "t", BlockHashes: paging.PackHashes(hashes)})
+		_, err = w.a.sessionService.Append(
+			w.T.Context(),
+			&kvtierv1.AppendSessionRequest{
+				Session:     open.GetSession(),
+				Tenant:      "t",
+				BlockHashes: paging.PackHashes(hashes),
+			},
+		)
 		w.noError(err)
 		if id == 2 {
 			attention := w.Namespace.Layout.AllParts().Minus(w.Namespace.Layout.TrailingParts())
