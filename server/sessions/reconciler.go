@@ -33,6 +33,10 @@ const (
 	expireTimeSlice       = 100 * time.Millisecond // longest run of expireSessions per tick
 	maxRepairsPerPass     = 512                    // sessions per pass
 	maxConcurrentRepairs  = 16
+
+	// A sweep reads a part of every stored chain, which takes many seconds for thousands of long ones, and no backup is
+	// repaired meanwhile. So sweeps take at most 1/sweepPacing of the time.
+	sweepPacing = 20
 )
 
 // reconciler keeps this node's state consistent with the directory. It follows record changes,
@@ -248,7 +252,7 @@ func (r *reconciler) maintenanceLoop() {
 
 	start := time.Now()
 	lastExpiry := start
-	lastSweep := start
+	nextSweep := start.Add(sweepInterval)
 	lastRepair := start
 	resumed := false
 	var sweepCandidates map[string]uint64
@@ -292,9 +296,10 @@ func (r *reconciler) maintenanceLoop() {
 				}
 				r.quotas.makeRoom(now)
 			}
-			if now.Sub(lastSweep) >= sweepInterval {
-				lastSweep = now
+			if !now.Before(nextSweep) {
+				began := time.Now()
 				sweepCandidates = r.hashes.sweep(now, sweepCandidates)
+				nextSweep = now.Add(max(sweepInterval, sweepPacing*time.Since(began)))
 				r.hashes.needsBackupRepair.Store(true)
 			}
 
