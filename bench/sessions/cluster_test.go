@@ -267,7 +267,7 @@ func (f *fleet) awaitPlan(plans *drainrebalance.Runner, id []byte) {
 	if plan.GetState() != kvtierv1.PlanState_PLAN_STATE_DONE {
 		f.T.Fatalf("the plan ended %v: %s", plan.GetState(), plan.GetReason())
 	}
-	f.movedSessions += uint64(plan.GetMigratedSessions())
+	f.movedSessions += plan.GetMigratedSessions()
 }
 
 func (f *fleet) must(err error) {
