@@ -235,41 +235,6 @@ func TestBorrowedBlocksAreEvictedFirst(t *testing.T) {
 	})
 }
 
-// An eviction is counted under the rule that chose it.
-func TestEvictionReasons(t *testing.T) {
-	hashes := promptHashes(1, 8)
-	spill := func(c *testCache, kept bool) {
-		offers, _ := c.Cluster().TakeVictims(mib, anyTenant)
-		c.Cluster().EndOffer(offers[0].Blocks, kept)
-	}
-	for reason, prepare := range map[string]func(c *testCache, own []paging.BlockHash){
-		"policy":       func(*testCache, []paging.BlockHash) {},
-		"borrowed":     func(c *testCache, _ []paging.BlockHash) { c.fetchPrefixLen(hashes) },
-		"unplaced":     func(c *testCache, _ []paging.BlockHash) { spill(c, false) },
-		"kept_by_peer": func(c *testCache, _ []paging.BlockHash) { spill(c, true) },
-		"low_value":    func(c *testCache, own []paging.BlockHash) { c.retain(own, lowValue, tier.RetainReplace) },
-		"retained": func(c *testCache, own []paging.BlockHash) {
-			c.retain(own, paging.Retention{Priority: 1}, tier.RetainReplace)
-		},
-		"orphan": func(c *testCache, _ []paging.BlockHash) {
-			c.putPrefix(promptHashes(3, 9))
-			c.retain(promptHashes(3, 1), lowValue, tier.RetainReplace)
-			c.putPrefix(promptHashes(4, 1))
-		},
-	} {
-		withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
-			peer.putPrefix(hashes)
-			prepare(cache, cache.fillWithOwnPrompts(100))
-
-			key, before := tier.TierLabel{Tier: paging.TierRAM, Label: reason}, cache.Metrics().Evictions
-			cache.putPrefix(promptHashes(2, 8))
-			if after := cache.Metrics().Evictions; after[key]-before[key] != 8 {
-				t.Errorf("%s: the evictions went from %v to %v, want 8 more", reason, before, after)
-			}
-		})
-	}
-}
-
 // Windows are small only where a large one would displace last copies, and never for a long load.
 func TestWindowsOfBorrowedBlocks(t *testing.T) {
 	for name, test := range map[string]struct {

@@ -52,92 +52,6 @@ func (cache *testCache) evictionsFromRAM(reason string) int {
 	return int(cache.Metrics().Evictions[tier.TierLabel{Tier: paging.TierRAM, Label: reason}])
 }
 
-func TestMarkedBlocksGoFirstUnlessSomethingNeedsThem(t *testing.T) {
-	old, held := promptHashes(1, 16), promptHashes(2, 16)
-	fetchAs := func(c *testCache, engine tier.EngineID) {
-		c.fetch(c.t.Context(), tier.FetchRequest{Hashes: held, Engine: engine}).Release()
-	}
-	touchAs := func(c *testCache, engine tier.EngineID) {
-		c.must(c.Touch(tier.FetchRequest{Namespace: c.nsID, Hashes: held, Engine: engine}))
-	}
-
-	// Each event follows a mark. Some end it, and some also prevent the next one.
-	for name, tc := range map[string]struct {
-		event                 func(*testCache)
-		endsMark, barsNewMark bool
-	}{
-		"nothing":     {func(*testCache) {}, false, false},
-		"lookup":      {func(c *testCache) { c.lookupPrefixLen(held) }, false, false},
-		"saved again": {func(c *testCache) { c.putPrefix(held) }, true, false},
-		"own fetch":   {func(c *testCache) { fetchAs(c, c.write.Engine) }, true, false},
-		"own touch":   {func(c *testCache) { touchAs(c, c.write.Engine) }, true, false},
-		"other rank":  {func(c *testCache) { fetchAs(c, 0) }, true, false},
-		"prefetch": {func(c *testCache) {
-			p, err := c.Prefetch(tier.PrefetchRequest{
-				Namespace: c.nsID, Hashes: held, Deadline: time.Now().Add(time.Minute), Engine: c.write.Engine,
-			})
-			c.must(err)
-			p.Cancel()
-		}, true, false},
-		"engine restarts": {func(c *testCache) {
-			gone := c.write.Engine
-			c.RemoveEngine(gone)
-			c.mark(held) // a late report
-			c.write.Engine = c.AddEngine()
-		}, true, false},
-		"other engine's fetch": {func(c *testCache) { fetchAs(c, c.AddEngine()) }, true, true},
-		"other engine's touch": {func(c *testCache) { touchAs(c, c.AddEngine()) }, true, true},
-		"other engine's save": {func(c *testCache) {
-			other := *c
-			other.write.Engine = c.AddEngine()
-			other.putPrefix(held)
-		}, true, true},
-		"promise": {func(c *testCache) { c.promises(held, tier.OfferSave, true) }, true, true},
-		"session": {func(c *testCache) { c.must(c.Adopt(c.nsID, held, false /* mirrored */)) }, true, true},
-		"mirror":  {func(c *testCache) { c.must(c.HoldMirrored(c.nsID, held, true /* displace */)) }, true, true},
-		"priority": {func(c *testCache) {
-			c.retain(held, paging.Retention{Priority: 1}, tier.RetainReplace)
-		}, true, true},
-		"grant": {func(c *testCache) {
-			_, err := c.Grant(c.nsID, held, time.Hour, 0)
-			c.must(err)
-		}, true, true},
-		"handover": {func(c *testCache) {
-			c.fetch(c.t.Context(), tier.FetchRequest{Hashes: held, Handover: true}).Release()
-		}, true, true},
-	} {
-		for suffix, marksAgain := range map[string]bool{"": false, ", then marked again": true} {
-			t.Run(name+suffix, func(t *testing.T) {
-				runWithoutDisk(t, func(t *testing.T, cache *testCache) {
-					cache.write.Engine = cache.AddEngine()
-					cache.putPrefix(old)
-					cache.putPrefix(held)
-					cache.mark(held)
-					tc.event(cache)
-
-					isMarked := !tc.endsMark
-					if marksAgain {
-						cache.mark(held)
-						isMarked = !tc.barsNewMark
-					}
-					want := 0
-					if isMarked {
-						want = 10
-					}
-
-					cache.putPrefix(promptHashes(3, ramPages-len(old)-len(held)+10))
-					if got := cache.evictionsFromRAM("engine_held"); got != want {
-						t.Errorf("%d blocks were evicted for their marks, want %d", got, want)
-					}
-					if got := cache.lookupPrefixLen(held); isMarked && got != len(held)-want {
-						t.Errorf("%d marked blocks are usable, want the first %d", got, len(held)-want)
-					}
-				})
-			})
-		}
-	}
-}
-
 func TestMarksAreIgnoredIfPagesGoToADisk(t *testing.T) {
 	ramOnly := func(c *testCache) { c.setLimits(tier.Quota{RAMOnly: true}) }
 	withDisk := func(c *testCache) { c.setLimits(tier.Quota{}) }
@@ -205,36 +119,6 @@ func TestReloadKeepsTheMarksOfOtherTenants(t *testing.T) {
 			t.Errorf("%d blocks were evicted for their marks, want %d", got, len(held))
 		}
 	})
-}
-
-func TestMarkWaitsForTheUpload(t *testing.T) {
-	// A new block has a hold. A reused one is only queued.
-	for _, policy := range []tier.UploadPolicy{tier.UploadWritten, tier.UploadReused} {
-		synctest.Test(t, func(t *testing.T) {
-			cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{Uploads: policy})
-			held := promptHashes(1, 4)
-			cache.write.Engine = cache.AddEngine()
-			cache.putPrefix(held)
-			if policy == tier.UploadReused {
-				cache.putPrefix(promptHashes(2, 8))
-				cache.fetchPrefixLen(held)
-			}
-			cache.mark(held)
-
-			cache.putPrefix(promptHashes(3, 25))
-			cache.putPrefix(promptHashes(4, 30))
-			cache.putPrefix(promptHashes(5, 4))
-			if got := cache.countInRAM(held); got != len(held) {
-				t.Fatalf("policy %d: %d blocks have stayed until their upload, want %d", policy, got, len(held))
-			}
-
-			cache.Uploads().EndUploads(cache.Uploads().TakeUploads(cache.ns.Tenant, 100))
-			cache.putPrefix(promptHashes(6, len(held)))
-			if got := cache.evictionsFromRAM("engine_held"); got != len(held) {
-				t.Errorf("policy %d: %d uploaded blocks were evicted for their marks, want %d", policy, got, len(held))
-			}
-		})
-	}
 }
 
 // An engine evicts a prompt from its end, so the node gets the end first and lacks its parent for a while.

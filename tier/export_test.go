@@ -415,3 +415,45 @@ func (h *Hierarchy) Waiters(ns paging.NamespaceID, hash paging.BlockHash) (rows 
 	})
 	return rows
 }
+
+// Victim describes an eviction by EvictNext.
+type Victim struct {
+	Hash   paging.BlockHash
+	Reason EvictionReason
+}
+
+// EvictNext evicts the next victim of a namespace's tenant from a tier, and reports whether there was one.
+func (h *Hierarchy) EvictNext(ns paging.NamespaceID, kind paging.Tier) (Victim, bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	c := h.catalog
+	l := c.levels[slices.IndexFunc(c.levels, func(l *level) bool { return l.kind == kind })]
+	b, parts := l.chooseVictim(l.shares[h.namespaces.byID[ns].tenant.num], nil)
+	if b == nil {
+		return Victim{}, false
+	}
+	evicted := Victim{b.hash, l.victimReason(b, parts)}
+	c.evict(l, b, parts, evicted.Reason)
+	return evicted, true
+}
+
+// OfferDuplicates begins an offer of those of the blocks that ColdBlocks may return, on a node that need not be full.
+func (h *Hierarchy) OfferDuplicates(ns paging.NamespaceID, hashes []paging.BlockHash) (blocks []OfferedBlock) {
+	_ = h.forEachBlock(ns, hashes, func(_ int, b *block) {
+		if slices.Contains(h.coldPieceLocked(b, preciseTimeOf(time.Now()), 0), b.ref()) {
+			blocks = append(blocks, OfferedBlock{ref: b.ref()})
+		}
+	})
+	h.Cluster().BeginOffer(blocks)
+	return blocks
+}
+
+// LeaveUnplaced treats those of the blocks that TakeVictims may make outgoing as victims that no peer has taken.
+func (h *Hierarchy) LeaveUnplaced(ns paging.NamespaceID, hashes []paging.BlockHash) {
+	_ = h.forEachBlock(ns, hashes, func(_ int, b *block) {
+		if last := h.catalog.lastLevel(); last.evictable(b) && last.rank(b) == 0 {
+			h.catalog.transition(b, onVictim)
+		}
+	})
+}

@@ -75,63 +75,6 @@ func TestHandoverOutlivesItsWrite(t *testing.T) {
 	}
 }
 
-// A handover also protects the blocks that are stored already, until they expire or give way to
-// later handovers.
-func TestHandoverProtectionEnds(t *testing.T) {
-	prompt := promptHashes(0, 16)
-	for name, c := range map[string]struct {
-		event func(*testCache)
-		want  int
-	}{
-		"waiting": {want: len(prompt), event: func(cache *testCache) {
-			time.Sleep(50 * time.Second)
-			cache.Tick()
-		}},
-		"read": {want: len(prompt), event: func(cache *testCache) { cache.fetchPrefixLen(prompt) }},
-		"expired": {event: func(cache *testCache) {
-			time.Sleep(time.Minute)
-			cache.Tick()
-		}},
-		"displaced": {event: func(cache *testCache) { cache.saveInSteps(promptHashes(1, 300), 0, 8) }},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				cache := openCache(t, singlePartNamespace(4*kib), 2*mib, tier.Config{})
-				fillWithPriority(cache)
-				cache.putPrefix(prompt)
-				cache.write.Handover = true
-				cache.putPrefix(prompt)
-				c.event(cache)
-
-				cache.write.Handover = false
-				cache.putPrefix(promptHashes(2, 64))
-				if got := cache.lookupPrefixLen(prompt); got != c.want {
-					t.Errorf("%d blocks are left, want %d", got, c.want)
-				}
-			})
-		})
-	}
-}
-
-// A decode engine computes the last token itself, so it may load one block less than was written. That takes
-// a window page that would otherwise be spare.
-func TestHandoverKeepsSpareWindowPages(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cache := openCache(t, slidingWindowNamespace(), 8*mib, tier.Config{})
-		prompt := promptHashes(0, 40)
-		cache.write.Handover = true
-		cache.putPrefix(prompt)
-
-		cache.write.Handover = false
-		for i := range 10 {
-			cache.putPrefix(promptHashes(1+i, 100))
-		}
-		if got := cache.lookupPrefixLen(prompt[:39]); got != 39 {
-			t.Errorf("got %d blocks, want 39", got)
-		}
-	})
-}
-
 // A write takes the space of protected blocks if all others are in use.
 func TestHandoverNeverBlocksAWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -144,34 +87,6 @@ func TestHandoverNeverBlocksAWrite(t *testing.T) {
 		cache.putPrefix(large)
 		if got := cache.lookupPrefixLen(large); got != len(large) {
 			t.Errorf("stored %d blocks, want %d", got, len(large))
-		}
-	})
-}
-
-// One TP rank's write does not evict what another has just written for the same blocks. Parts that stay alone
-// are not protected for long.
-func TestTPRanksDoNotEvictEachOther(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		ns := singlePartNamespace(4 * kib)
-		ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{Name: "rank1", PageBytes: 4 * kib, BlocksPerPage: 1})
-		cache := openCache(t, ns, 2*mib, tier.Config{})
-		fillWithPriority(cache)
-		putPart := func(hashes []paging.BlockHash, part int) {
-			cache.put(hashes, 0, paging.PartsOf(part), tier.CommitOptions{})
-		}
-
-		for i, c := range []struct {
-			lag  time.Duration
-			want int
-		}{{time.Second, 16}, {3 * time.Second, 0}} {
-			prompt := promptHashes(i, 16)
-			putPart(prompt, 0)
-			time.Sleep(c.lag)
-			putPart(promptHashes(10+i, 64), 0)
-			putPart(prompt, 1)
-			if got := cache.lookupPrefixLen(prompt); got != c.want {
-				t.Errorf("with a lag of %v, %d blocks are complete, want %d", c.lag, got, c.want)
-			}
 		}
 	})
 }

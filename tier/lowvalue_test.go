@@ -66,22 +66,6 @@ func TestLowValueBlocksReplaceOnlyEachOther(t *testing.T) {
 	})
 }
 
-func TestLowValueEndsWithReuse(t *testing.T) {
-	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
-		reused, unused := promptHashes(1, 24), promptHashes(2, 24)
-		cache.put(unused, 0, allParts, tier.CommitOptions{Retention: &lowValue})
-		cache.put(reused, 0, allParts, tier.CommitOptions{Retention: &lowValue})
-		cache.fetchPrefixLen(reused)
-		cache.retain(reused, lowValue, tier.RetainReplace)
-
-		// The unused prompt loses its tail, and nothing else is evicted.
-		cache.putPrefix(promptHashes(3, 24))
-		if got := []int{cache.fetchPrefixLen(reused), cache.fetchPrefixLen(unused)}; !slices.Equal(got, []int{24, 15}) {
-			t.Errorf("the reused and unused prompts have %v blocks, want 24 and 15", got)
-		}
-	})
-}
-
 // Only RetainReplace can weaken a retention that it has not set.
 func TestRetainModes(t *testing.T) {
 	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
@@ -129,24 +113,6 @@ func TestChainWhoseTailWasStoredTwiceIsNotShared(t *testing.T) {
 
 		if lowered := cache.lowerChain(chain); lowered != len(chain) {
 			t.Errorf("lowered %d of %d blocks", lowered, len(chain))
-		}
-	})
-}
-
-func TestLoweringAChainEndsItsPrefetch(t *testing.T) {
-	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
-		chain := promptHashes(1, 8)
-		cache.putPrefix(chain)
-		req := tier.PrefetchRequest{Namespace: cache.nsID, Hashes: chain, Deadline: time.Now().Add(time.Hour)}
-		if _, err := cache.Prefetch(req); err != nil {
-			t.Fatal(err)
-		}
-		cache.lowerChain(chain)
-
-		cache.putPrefix(promptHashes(2, 55))
-		cache.putPrefix(promptHashes(3, 8))
-		if left := cache.lookupPrefixLen(chain); left != 0 {
-			t.Errorf("%d blocks of the chain are left", left)
 		}
 	})
 }

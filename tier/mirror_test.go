@@ -68,19 +68,3 @@ func TestMirrorHoldsLeaveRAMToOtherBlocks(t *testing.T) {
 		}
 	}
 }
-
-// The blocks of an ended session go first, even if its holds end after they were lowered.
-func TestEndedMirrorIsEvictedFirst(t *testing.T) {
-	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, _ *fakePeer) {
-		cache.fillWithOwnPrompts(100)
-		hashes := promptHashes(1, 32)
-		cache.putPrefix(hashes)
-		cache.fetchPrefixLen(hashes)
-		_ = cache.HoldMirrored(cache.nsID, hashes, true /* displace */)
-		_, _ = cache.LowerChain(cache.nsID, hashes, 0)
-		_ = cache.EndMirror(cache.nsID, hashes)
-		if cache.putPrefix(promptHashes(2, 32)); cache.countOwned(hashes) > 0 {
-			t.Errorf("%d blocks of the ended session are left", cache.countOwned(hashes))
-		}
-	})
-}

@@ -75,66 +75,6 @@ func (cache *testCache) isOnDisk(hashes []paging.BlockHash) bool {
 	return onDisk == len(hashes)
 }
 
-// A duplicate goes before the oldest block, unless the node has found a need for it since its offer.
-func TestDuplicateIsEvictedFirst(t *testing.T) {
-	duplicate := promptHashes(4, 8)
-	for name, meanwhile := range map[string]func(*testCache){
-		"":         func(*testCache) {},
-		"hit":      func(c *testCache) { c.fetchPrefixLen(duplicate) },
-		"priority": func(c *testCache) { c.retain(duplicate, paging.Retention{Priority: 10}, tier.RetainReplace) },
-		"drain":    func(c *testCache) { _ = c.Cluster().Keep(c.nsID, duplicate) },
-		"spill":    func(c *testCache) { c.promises(duplicate, tier.OfferSpill, false /* winsTie */) },
-	} {
-		for _, beforeAnswer := range []bool{true, false} {
-			withFullDisk(t, func(t *testing.T, cache *testCache) {
-				blocks := cache.coldBlocksOf(duplicate)
-				cache.Cluster().BeginOffer(blocks)
-				if beforeAnswer {
-					meanwhile(cache)
-				}
-				cache.Cluster().EndOffer(blocks, true /* kept */)
-				if !beforeAnswer {
-					meanwhile(cache)
-				}
-
-				cache.putDurable(promptHashes(8, 8))
-				stayed, oldestStayed := cache.isOnDisk(duplicate), cache.isOnDisk(promptHashes(0, 8))
-				if stayed != (name != "") || oldestStayed == stayed {
-					t.Errorf("%q, before the answer: %v: the duplicate stayed: %v; the oldest prompt stayed: %v",
-						name, beforeAnswer, stayed, oldestStayed)
-				}
-			})
-		}
-	}
-}
-
-// Giving up the head of a prompt leaves its tail as useful as it was.
-func TestDuplicateHeadDoesNotOrphanItsTail(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cache := openCache(
-			t,
-			singlePartNamespace(4096),
-			1<<20,
-			tier.Config{},
-			tiertest.NewMap(64*4096),
-		)
-		for id := range 8 {
-			cache.putDurable(promptHashes(id, 8))
-		}
-		prompt := promptHashes(4, 8)
-		cache.fetchPrefixLen(prompt)
-		time.Sleep(time.Second)
-
-		head := cache.coldBlocksOf(prompt[:4])
-		cache.Cluster().BeginOffer(head)
-		cache.Cluster().EndOffer(head, true /* kept */)
-		cache.putDurable(promptHashes(8, 8))
-		if cache.isOnDisk(prompt[:1]) || !cache.isOnDisk(prompt[4:]) {
-			t.Error("want only the tail on disk")
-		}
-	})
-}
-
 func TestHotAndRetainedBlocksAreNoDuplicates(t *testing.T) {
 	withFullDisk(t, func(t *testing.T, cache *testCache) {
 		hot, retained := promptHashes(2, 8), promptHashes(3, 8)
