@@ -106,6 +106,7 @@ func (n *scriptedNode) run(line string) {
 	n.execute(c)
 	time.Sleep(200 * time.Millisecond)
 	synctest.Wait()
+	n.CheckInvariants()
 
 	var caused []string
 	for label, count := range n.Metrics().Evictions {
