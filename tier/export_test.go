@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/storage"
 )
 
@@ -184,17 +185,6 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			share.reserved += ns.slotBytesOf(catalog.index.reserved[b.id].parts)
 			pages += int64(catalog.index.reserved[b.id].parts.Len())
 		}
-		if lvl.shareOf(b).spareWindows.Has(b.id) {
-			assertf(blockCopy != nil && b.has(interior), "block %d is listed as spare in %v", b.id, lvl.kind)
-		}
-		if lvl.shareOf(b).lowValue.Has(b.id) {
-			assertf(
-				blockCopy != nil && (b.has(lowValue) || lvl.isOutgoing(b) || lvl.isStaged(b) || lvl.isEngineHeld(b)),
-				"block %d is listed as low-value in %v",
-				b.id,
-				lvl.kind,
-			)
-		}
 		if blockCopy == nil {
 			assertf(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, lvl.kind)
 			continue
@@ -218,16 +208,14 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			assertf(blockCopy.units > 0 && arriving.IsEmpty() && !blockCopy.has(hidden) && !b.has(dropped),
 				"%s is unpinned, but is empty, loading, hidden or dropped", label)
 			assertf(
-				blockCopy.has(inPolicy) || lvl.shareOf(b).lowValue.Has(b.id) ||
+				blockCopy.has(inPolicy) || lvl.rank(b) == RankLow ||
 					h.recovery.hasUnorderedBlocks || h.catalog.disks.anyInState(storage.Loading),
 				"%s is unpinned but not in the policy",
 				label,
 			)
 		}
 
-		isListed := lvl.shareOf(b).lowValue.Has(b.id)
-		mustBeListed := lvl.isEngineHeld(b) && blockCopy.pins == 0 && !b.has(hasTTL) // a priority expires silently
-		assertf(isListed || !mustBeListed, "%s is held by an engine, but does not go first", label)
+		checkPlace(lvl, b, label)
 		assertf(!lvl.isOutgoing(b) || !blockCopy.has(inPolicy), "%s is outgoing, but in the policy", label)
 		bytesByState[b.state] += blockCopy.bytes()
 		if b.priority > 0 && blockCopy.units > 0 {
@@ -244,6 +232,13 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 
 	// Compare the totals with each tenant's counters.
 	for i, share := range lvl.shares {
+		for step := range stepPolicy {
+			for id := range share.lists[step].All() {
+				b := catalog.index.at(id)
+				assertf(lvl.copyID(b) != 0 && lvl.shareOf(b) == share, "block %d is left in list %d", id, step)
+			}
+		}
+
 		got := counted[i]
 		assertf(share.pinned == got.pinned && share.dirty == got.dirty && share.clean == got.clean,
 			"%v: %+v, counted %+v", lvl.kind, *share, got)
@@ -270,6 +265,31 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 		assertf(writing == 0, "the tenants and the disks disagree on %d bytes being written", writing)
 	} else if u := lvl.arena.Usage(); u.State == storage.Ready {
 		assertf(u.Pages == pages, "%v: the arena has %d pages, the index %d", lvl.kind, u.Pages, pages)
+	}
+}
+
+// checkPlace checks that the lists and the policy agree with the rank of b's copy, in both directions.
+func checkPlace(l *level, b *block, label string) {
+	c, s := l.copyOf(b), l.shareOf(b)
+	want, bytes := l.stepOf(b)
+	isLow := want == stepLowValue || want == stepUnplaced
+	assertf(isLow == (l.rank(b) == RankLow), "%s has rank %d, but belongs to step %d", label, l.rank(b), want)
+	assertf(c.pins > 0 || !c.has(needsPlace), "%s is unpinned, but still set aside", label)
+
+	for step := range stepPolicy {
+		listed := s.lists[step].BytesOf(b.id)
+		if step != want {
+			assertf(!s.lists[step].Has(b.id), "%s is in list %d, but belongs to step %d", label, step, want)
+		} else if !c.has(needsPlace) {
+			assertf(listed == bytes, "%s has %d bytes in list %d, want %d", label, listed, step, bytes)
+		}
+	}
+
+	// The policy notices the end of a TTL by itself, at its next search.
+	hasExpired := b.has(hasTTL) && l.index.ttls[b.id].until <= nowSeconds()
+	if c.has(inPolicy) && !hasExpired {
+		priority := s.policy.Priority(policy.ID(l.copyID(b)))
+		assertf(isLow || Rank(priority) == l.rank(b), "%s has rank %d, but priority %d", label, l.rank(b), priority)
 	}
 }
 
@@ -429,12 +449,12 @@ func (h *Hierarchy) EvictNext(ns paging.NamespaceID, kind paging.Tier) (Victim, 
 
 	c := h.catalog
 	l := c.levels[slices.IndexFunc(c.levels, func(l *level) bool { return l.kind == kind })]
-	b, parts := l.chooseVictim(l.shares[h.namespaces.byID[ns].tenant.num], nil)
-	if b == nil {
+	v, found := l.nextVictim(l.shares[h.namespaces.byID[ns].tenant.num], victimFilter{})
+	if !found {
 		return Victim{}, false
 	}
-	evicted := Victim{b.hash, l.victimReason(b, parts)}
-	c.evict(l, b, parts, evicted.Reason)
+	evicted := Victim{v.block.hash, v.reason}
+	c.evict(l, v.block, v.parts, v.reason)
 	return evicted, true
 }
 

@@ -94,12 +94,12 @@ func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 
 	h.namespaces.quotas = after
 	h.catalog.disks.shareWriteBudgets(quotas)
-	hasRefusedMarks := false
+	hasNewLastLevel := false
 	for _, t := range h.namespaces.tenants {
-		mayHaveMarks := t.exclusiveEngines > 0 && h.catalog.acceptsMarks(t)
+		previous := h.catalog.lastLevelOf(t)
 		t.quota = after[t.name]
-		if mayHaveMarks && !h.catalog.acceptsMarks(t) {
-			hasRefusedMarks = true
+		if h.catalog.lastLevelOf(t) != previous {
+			hasNewLastLevel = true
 		}
 	}
 	for _, l := range h.catalog.levels {
@@ -111,8 +111,14 @@ func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 		}
 	}
 
-	if hasRefusedMarks {
-		h.clearRefusedMarksLocked()
+	// The last level decides where an engine's mark and a mirror's hold apply.
+	if c := h.catalog; hasNewLastLevel {
+		h.eachBlockLocked(func(b *block) {
+			if !c.acceptsMarks(c.index.namespaceOf(b).tenant) {
+				c.clearMark(b)
+			}
+			c.place(b)
+		})
 	}
 	return nil
 }

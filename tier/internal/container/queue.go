@@ -45,8 +45,7 @@ func (q *FIFO[T]) Front() T { return q.items[q.head] }
 
 // List is a queue of distinct blocks that supports removal in constant time. It is a doubly
 // linked list whose nodes are kept in a map by block id. It holds the write-back queues and the
-// lists of spare window pages: sliding-window pages that are unlikely to be needed again. The zero
-// value is ready to use, and the exported fields are read-only.
+// lists of the eviction order. The zero value is ready to use, and the exported fields are read-only.
 type List struct {
 	entries     map[uint32]listEntry
 	Front, Back uint32 // 0 if the list is empty
@@ -75,6 +74,12 @@ func (l *List) All() iter.Seq[uint32] { return maps.Keys(l.entries) }
 
 // Prev returns the block before a listed one, or 0.
 func (l *List) Prev(id uint32) uint32 { return l.entries[id].prev }
+
+// Next returns the block after a listed one, or 0.
+func (l *List) Next(id uint32) uint32 { return l.entries[id].next }
+
+// BytesOf returns the size of a block, or 0 if it is not listed.
+func (l *List) BytesOf(id uint32) int64 { return l.entries[id].bytes }
 
 // MoveToBack makes a listed block the newest.
 func (l *List) MoveToBack(id uint32) {
