@@ -477,3 +477,19 @@ func (h *Hierarchy) LeaveUnplaced(ns paging.NamespaceID, hashes []paging.BlockHa
 		}
 	})
 }
+
+// EvictableSpareSurplus returns by how much a tenant's unpinned spare pages in its last level exceed their share.
+func (h *Hierarchy) EvictableSpareSurplus(ns paging.NamespaceID) (bytes int64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	t := h.namespaces.byID[ns].tenant
+	l := h.catalog.lastLevelOf(t)
+	list := &l.shares[t.num].lists[stepSpare]
+	for id := range list.All() {
+		if l.evictable(l.index.at(id)) {
+			bytes += list.BytesOf(id)
+		}
+	}
+	return bytes - l.shares[t.num].spareLimit()
+}

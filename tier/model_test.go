@@ -230,7 +230,7 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 // step performs one random operation.
 func (m *modelTest) step() {
 	m.write.Engine = m.randomEngine()
-	switch op := m.rng.IntN(135); {
+	switch op := m.rng.IntN(145); {
 	case op < 25:
 		m.randomPut()
 	case op < 50:
@@ -254,6 +254,10 @@ func (m *modelTest) step() {
 		time.Sleep(time.Duration(m.rng.IntN(5000)) * time.Millisecond)
 	case op < 129:
 		m.randomMark()
+	case op < 134:
+		m.randomLowering()
+	case op < 139:
+		m.randomDrain()
 	default:
 		time.Sleep(time.Duration(m.rng.IntN(3000)) * time.Millisecond)
 		m.Tick()
@@ -281,6 +285,34 @@ func (m *modelTest) randomMark() {
 		engine := &m.engines[m.rng.IntN(len(m.engines))]
 		m.RemoveEngine(*engine)
 		*engine = m.AddEngine()
+	}
+}
+
+// randomLowering ends the session of a random chain.
+func (m *modelTest) randomLowering() {
+	_, err := m.LowerChain(m.nsID, promptHashes(m.rng.IntN(chainCount), chainLen), uint8(m.rng.IntN(101)))
+	m.must(err)
+}
+
+// randomDrain makes room for a peer's drain. That may cost a whole block only if the spare pages are within their share.
+func (m *modelTest) randomDrain() {
+	offer := m.offerOf(promptHashes(chainCount, 1+m.rng.IntN(chainLen)), time.Hour)
+	for i := range offer.Blocks {
+		offer.Blocks[i].Idle = time.Duration(i) * time.Second
+	}
+	label := tier.TierLabel{Tier: paging.TierRAM, Label: "drain"}
+	if m.faultyDisk != nil && !m.limits.RAMOnly {
+		label.Tier = paging.TierNVMe
+	}
+
+	before := m.Metrics().Evictions[label]
+	_, _, err := m.Cluster().AdmitDrain(offer)
+	m.must(err)
+
+	// The share is a fraction of the stored bytes, so the last eviction has lowered it by less than a block.
+	surplus := m.EvictableSpareSurplus(m.nsID)
+	if m.Metrics().Evictions[label] > before && surplus > int64(m.ns.Layout.BytesOf(offer.Parts)) {
+		m.t.Fatalf("a drain has evicted whole blocks, and left %d bytes of spare pages beyond their share", surplus)
 	}
 }
 

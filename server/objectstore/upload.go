@@ -190,6 +190,16 @@ func (s *Store) withAncestors(blocks []paging.BlockID, stopsAt func(paging.Block
 	return set
 }
 
+// setToSave returns what Save stores of blocks and their ancestors. Spare pages would only displace better ones.
+func (s *Store) setToSave(blocks []paging.BlockID) blockSet {
+	set := s.withAncestors(blocks, nil /* stopsAt */)
+	for id, b := range set {
+		b.Parts = b.Parts.Minus(b.Spare)
+		set[id] = b
+	}
+	return set
+}
+
 // isStored reports whether a pack has any page of a block.
 func (s *Store) isStored(id paging.BlockID) (found bool) {
 	generation := s.node.Hierarchy.Generation(id.Namespace)
@@ -266,7 +276,7 @@ func (s *Store) findKept(ctx context.Context, blocks []paging.BlockID) map[pagin
 
 	isKept := make(map[paging.BlockID]bool, len(blocks))
 	for batch := range slices.Chunk(blocks, maxRoundBlocks) {
-		set := s.withAncestors(batch, nil /* stopsAt */)
+		set := s.setToSave(batch)
 		drafts, _ := s.cutPacks(set, victims)
 		isMissing := map[paging.BlockID]bool{}
 		for _, d := range drafts {
@@ -299,7 +309,7 @@ func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID) error {
 	}
 	defer release()
 
-	drafts, used := s.cutPacks(s.withAncestors(blocks, nil /* stopsAt */), nil /* victims */)
+	drafts, used := s.cutPacks(s.setToSave(blocks), nil /* victims */)
 	drafts = slices.DeleteFunc(drafts, func(d *draft) bool { return s.index.isExpired(&d.packID) })
 	s.keeper.beginSave(time.Now())
 	s.upload(ctx, fairslots.Operator, drafts, used)

@@ -63,6 +63,42 @@ func TestWindowsOnFullNodes(t *testing.T) {
 	}
 }
 
+// The live pages of 60 conversations fit on two nodes, but spare windows have filled all three.
+func TestDrainKeepsConversationsAmongSparePages(t *testing.T) {
+	t.Parallel()
+	const conversations, turns, turnBlocks = 60, 6, 4
+	model := tiertest.WindowModels[0]
+	configure := func(env *clustertest.Env) {
+		env.Namespace = model.Namespace()
+		env.NamespaceID = env.Namespace.ID()
+		env.RAMMiB, env.DiskMiB, env.SpillBandwidth, env.TickTiers = 4, 0, 1<<30, true
+	}
+	withConfiguredCluster(t, 3, configure, func(t *testing.T, tc *testCluster) {
+		w := &windowCluster{testCluster: tc, model: model, a: tc.Nodes[0], c: tc.Nodes[2]}
+		for id := range conversations {
+			// The last request repeats its prompt, which leaves one live window.
+			for turn := range turns + 1 {
+				w.serve(tc.Nodes[id%3], chain(id, min(turn+1, turns)*turnBlocks))
+			}
+			time.Sleep(100 * time.Millisecond)
+		}
+
+		w.a.waitForPlanState(w.a.startDrain(w.c, nil), kvtierv1.PlanState_PLAN_STATE_DONE)
+		const livePages = conversations / 3 * (turns*turnBlocks + 5)
+		if sent := w.c.Tiers.Metrics().ServedPages; sent != livePages {
+			t.Errorf("the drain has sent %d pages, want the %d that are not spare", sent, livePages)
+		}
+
+		w.c.Shutdown()
+		time.Sleep(2 * time.Second)
+		for id := range conversations {
+			if hashes := chain(id, turns*turnBlocks); w.usable(w.a, hashes) != len(hashes) {
+				t.Errorf("conversation %d is no longer whole", id)
+			}
+		}
+	})
+}
+
 func (w *windowCluster) noError(err error) {
 	w.T.Helper()
 	if err != nil {
