@@ -30,7 +30,7 @@
 //
 // # Cost
 //
-// A block costs 32 bytes, plus 24 with a TTL. The default policy adds 8 bytes of history per
-// resident block, 4 bytes per chain, and up to 800 KiB of fixed state. Hit does not allocate in steady state. Calls
+// A block costs 32 bytes, 8 bytes of history, and 24 more with a TTL. The default policy adds
+// 4 bytes per chain and up to 800 KiB of fixed state. Hit does not allocate in steady state. Calls
 // take constant time, except for TTLs (logarithmic).
 package policy

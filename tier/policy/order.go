@@ -17,6 +17,8 @@ type order interface {
 	hide(id ID)
 	// unhide returns a hidden block to the newest or the oldest end of its list.
 	unhide(id ID, newest bool)
+	// evictions returns the history of the evicted blocks that have not returned.
+	evictions() *history
 }
 
 // prioritized adds retention priorities to an order. The inner order ranks priority 0. Blocks of
