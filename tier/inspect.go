@@ -56,6 +56,8 @@ type PageInfo struct {
 	Bytes    int64
 	Checksum uint64
 	Tier     paging.Tier
+	Rank     Rank   // of the copy in that tier
+	Reason   string // the rule that gives the page its place in the eviction order
 	Location string // where the copy is stored, formatted for operators
 	Verdict  string // verification result: "ok" or the problem
 	Dropped  bool   // verification found the copy damaged and removed it
@@ -196,6 +198,8 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 				Bytes:    int64(ns.pageBytes[part]),
 				Checksum: catalog.index.sumsOf(b)[part],
 				Tier:     lvl.kind,
+				Rank:     lvl.rank(b),
+				Reason:   lvl.explain(b, part),
 				Location: catalog.describeLocation(lvl, lvl.ref(b, part)),
 			}
 			if v != nil {

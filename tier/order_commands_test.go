@@ -227,6 +227,15 @@ func (n *scriptedNode) execute(c *scriptCommand) {
 		n.Tick()
 	case "evict":
 		n.evict(kind, option(t, d, "count", 1<<20))
+	case "metrics":
+		order := n.Metrics().Orders[tier.TierLabel{Tier: kind, Label: n.ns.Tenant}]
+		n.printf("%s, %d spare pages, a share of %d", order.Mode, order.SpareBytes/(4*kib), order.SpareLimitBytes/(4*kib))
+	case "inspect":
+		var pages []tier.PageInfo
+		_, pages, err = n.Block(t.Context(), paging.BlockID{Namespace: n.nsID, Hash: blocks[0]}, false /* verify */)
+		for _, page := range pages {
+			n.printf("%v %d %s", page.Tier, page.Rank, page.Reason)
+		}
 	case "usable":
 		held, _, _ := n.StoredParts(n.nsID, c.prefix, allParts)
 		partsAt := func(i int) paging.PartSet { return held[i] }

@@ -120,6 +120,7 @@ func TestServeAndInspect(t *testing.T) {
 		{"blocks list", hash[:16]},
 		{"blocks list --tier ram --limit 1 -o json", `"TIER_RAM"`},
 		{"blocks inspect --verify " + hash[:8], "kvtier-test"},
+		{"blocks inspect " + hash, "policy"},
 		{"blocks inspect --verify -o json " + hash, `"verdict": "ok"`},
 	} {
 		code, stdout, stderr := kvtier(t, append(strings.Fields(c.args), "--socket", socket)...)

@@ -19,6 +19,8 @@ type order interface {
 	unhide(id ID, newest bool)
 	// evictions returns the history of the evicted blocks that have not returned.
 	evictions() *history
+	// mode implements Policy.Mode.
+	mode() Mode
 }
 
 // prioritized adds retention priorities to an order. The inner order ranks priority 0. Blocks of

@@ -2170,7 +2170,11 @@ type PageInfo struct {
 	// Location, such as "extent 3 offset 4096".
 	Location string `protobuf:"bytes,7,opt,name=location,proto3" json:"location,omitempty"`
 	// With verify: "ok", or what is wrong.
-	Verdict       string `protobuf:"bytes,8,opt,name=verdict,proto3" json:"verdict,omitempty"`
+	Verdict string `protobuf:"bytes,8,opt,name=verdict,proto3" json:"verdict,omitempty"`
+	// Rank of this copy, from -1 to 102. A lower rank is evicted first.
+	Rank int32 `protobuf:"varint,9,opt,name=rank,proto3" json:"rank,omitempty"`
+	// The rule that gives the page its place in the eviction order, such as "borrowed". Release 0.4 sets neither field.
+	RankReason    string `protobuf:"bytes,10,opt,name=rank_reason,json=rankReason,proto3" json:"rank_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2257,6 +2261,20 @@ func (x *PageInfo) GetLocation() string {
 func (x *PageInfo) GetVerdict() string {
 	if x != nil {
 		return x.Verdict
+	}
+	return ""
+}
+
+func (x *PageInfo) GetRank() int32 {
+	if x != nil {
+		return x.Rank
+	}
+	return 0
+}
+
+func (x *PageInfo) GetRankReason() string {
+	if x != nil {
+		return x.RankReason
 	}
 	return ""
 }
@@ -7644,7 +7662,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	" \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06leases\x18\v \x01(\rR\x06leases\x12-\n" +
 	"\x04idle\x18\f \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12@\n" +
-	"\x0eretention_left\x18\r \x01(\v2\x19.google.protobuf.DurationR\rretentionLeft\"\xda\x01\n" +
+	"\x0eretention_left\x18\r \x01(\v2\x19.google.protobuf.DurationR\rretentionLeft\"\x8f\x02\n" +
 	"\bPageInfo\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\rR\x04part\x12\x1b\n" +
 	"\tpart_name\x18\x02 \x01(\tR\bpartName\x12\x10\n" +
@@ -7653,7 +7671,11 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\bchecksum\x18\x05 \x01(\x06R\bchecksum\x12#\n" +
 	"\x04tier\x18\x06 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1a\n" +
 	"\blocation\x18\a \x01(\tR\blocation\x12\x18\n" +
-	"\averdict\x18\b \x01(\tR\averdict\"\xd9\x02\n" +
+	"\averdict\x18\b \x01(\tR\averdict\x12\x12\n" +
+	"\x04rank\x18\t \x01(\x05R\x04rank\x12\x1f\n" +
+	"\vrank_reason\x18\n" +
+	" \x01(\tR\n" +
+	"rankReason\"\xd9\x02\n" +
 	"\x0eAttachmentInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12\x16\n" +

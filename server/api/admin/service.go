@@ -205,6 +205,7 @@ func (s *Service) GetBlock(ctx context.Context, req *kvtierv1.GetBlockRequest) (
 		out.Pages = append(out.Pages, &kvtierv1.PageInfo{
 			Part: uint32(p.Part), PartName: p.PartName, Key: p.Key[:], Bytes: uint64(p.Bytes), Checksum: p.Checksum,
 			Tier: kvtierv1.Tier(p.Tier), Location: p.Location, Verdict: p.Verdict,
+			Rank: int32(p.Rank), RankReason: p.Reason,
 		})
 	}
 	return out, nil
