@@ -94,6 +94,10 @@ class Node:
         """Purge everything, and wait until that is done."""
         subprocess.run([self._binary, "purge", "--all", "--yes", "--socket", self.socket], check=True, timeout=120)
 
+    def wait_healthy(self) -> None:
+        """Wait until every node of the cluster is ready."""
+        subprocess.run([self._binary, "health", "--wait", "--socket", self.socket], check=True, timeout=120)
+
     def status(self) -> str:
         """Return the output of `kvtier status`."""
         command = [self._binary, "status", "--socket", self.socket]

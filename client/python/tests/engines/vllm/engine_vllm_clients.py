@@ -52,8 +52,13 @@ def test_session_opens_on_the_operators_terms(start: Start, nodes: Nodes, vllm_l
 
 
 @pytest.mark.parametrize("fields", [{}, {"mirror": True}, {"priority": 10}], ids=str)
-def test_only_a_priority_or_mirror_duplicates_a_peers_blocks(start: Start, nodes: Nodes, fields: Any) -> None:
+def test_only_a_priority_or_mirror_duplicates_a_peers_blocks(
+    start: Start, nodes: Nodes, fields: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A node also stores its own copy while it is still joining, or if the peer takes half of this timeout to answer.
+    monkeypatch.setattr("kvtier._integration.saver._RESERVE_TIMEOUT", 60)
     first, second = start_two_nodes(nodes)
+    second.wait_healthy()
     here, there = start(first), start(second, trust_requests=True)
     there.run(prompt(100), new=1, params={"kvtier": {"store": False}})  # so that only its own cache has the prompt
     here.run(prompt(100), new=1)
