@@ -50,16 +50,11 @@ func TestRoundRobinSessionsCostNothing(t *testing.T) {
 	w := newWorkload(t, openTrace(t, testutil.PublicTrace(t, publicTrace)).Requests, 2, smallSize)
 
 	// Eviction depends on random samples and on the order of goroutines, so one pair of runs gives 1.00 with a standard
-	// deviation of 0.03. Further runs average that out. If sessions keep their pages on their owner, it is about 2.
-	const maxPrefill, maxRuns = 1.06, 4
-	var with, without float64
-	for range maxRuns {
-		with += float64(roundRobin.run(t, withIDs, w, smallSize).PrefillTokens)
-		without += float64(roundRobin.run(t, noIDs, w, smallSize).PrefillTokens)
-		if with/without <= maxPrefill {
-			break
-		}
-	}
+	// deviation of 0.03. The bound is far from that, and from the ratio of about 2 that sessions give if they keep their
+	// pages on their owner. TestBenchmark measures the ratio more precisely.
+	const maxPrefill = 1.2
+	with := float64(roundRobin.run(t, withIDs, w, smallSize).PrefillTokens)
+	without := float64(roundRobin.run(t, noIDs, w, smallSize).PrefillTokens)
 
 	const maxWrites = 1.15
 	disks := largeDisks.run(t, withIDs, w, smallSize)
