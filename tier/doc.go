@@ -11,7 +11,8 @@
 //
 // The parts of a block are stored as they arrive and evicted together, except that spare
 // sliding-window pages go first. A block whose expected parts do not arrive in time is dropped.
-// A block's rank (rank.go) orders it for every eviction and every save. Low-value blocks are evicted
+// A block's rank (rank.go) orders it for every eviction and every save, and order.go turns the ranks
+// into the next victim. Low-value blocks are evicted
 // before all others (lowvalue.go). In a cluster, so are cold duplicates and the blocks that were
 // spilled to a peer (pool.go), and the copies that engines have read from one (borrow.go).
 // One state says whether this node or a peer is responsible for a block (ownership.go), and offers
@@ -33,7 +34,8 @@
 //	copy      the pages that one block has in one level
 //	row       one block of a request; its columns are the requested parts
 //	load      the reads of one hit, on all ranks; admitted once, then served in order (loads.go)
-//	spare     a sliding-window page that no request is likely to need again
+//	spare     a window page or recurrent state that no request is likely to need again
+//	mark      an exclusive engine's notice that it holds a block (engines.go)
 //
 // # Components
 //

@@ -23,7 +23,7 @@ import (
 // # Duplicate
 //
 // The sender finds cold blocks (ColdBlocks) that the directory also lists on the receiver, and
-// marks them as on offer (BeginOffer). The receiver promises those that are in its last level or
+// puts them on offer (BeginOffer). The receiver promises those that are in its last level or
 // queued for it, and that it is not giving up itself. The sender makes them outgoing (EndOffer), so
 // that the next writes replace them. The other blocks keep their rank.
 //

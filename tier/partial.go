@@ -12,7 +12,7 @@ import (
 //
 // A partial block is many times the size of what a turn adds to the chain, and losing it costs at most one page
 // of prefill. So it is not written back, spilled or uploaded, and it becomes low-value once it is superseded. It
-// is no part of its chain either: it makes no fork, and the states before it do not become spare.
+// is not part of its chain either: it makes no fork, and the states before it do not become spare.
 
 // partialSuffix ends the hash of every partial block; see docs/reference/formats.md.
 const partialSuffix = "\x00partial"

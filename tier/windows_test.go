@@ -282,7 +282,7 @@ func TestForkTakesBackASpareState(t *testing.T) {
 	})
 }
 
-// The marks are not stored, so the rules must find the branch point and the priority again.
+// The flags are not stored, so the rules must find the branch point and the priority again.
 func TestWindowsSurviveARestartWithAFullDisk(t *testing.T) {
 	t.Parallel()
 	for _, model := range tiertest.WindowModels {

@@ -74,7 +74,7 @@ func TestDrainKeepsConversationsAmongSparePages(t *testing.T) {
 		env.RAMMiB, env.DiskMiB, env.SpillBandwidth, env.TickTiers = 4, 0, 1<<30, true
 	}
 	withConfiguredCluster(t, 3, configure, func(t *testing.T, tc *testCluster) {
-		w := &windowCluster{testCluster: tc, model: model, a: tc.Nodes[0], c: tc.Nodes[2]}
+		w := &windowCluster{testCluster: tc, model: model, a: tc.Nodes[0], b: tc.Nodes[1], c: tc.Nodes[2]}
 		for id := range conversations {
 			// The last request repeats its prompt, which leaves one live window.
 			for turn := range turns + 1 {
@@ -85,7 +85,7 @@ func TestDrainKeepsConversationsAmongSparePages(t *testing.T) {
 
 		w.a.waitForPlanState(w.a.startDrain(w.c, nil), kvtierv1.PlanState_PLAN_STATE_DONE)
 		const livePages = conversations / 3 * (turns*turnBlocks + 5)
-		if sent := w.c.Tiers.Metrics().ServedPages; sent != livePages {
+		if sent := w.a.Tiers.Metrics().RemotePages + w.b.Tiers.Metrics().RemotePages; sent != livePages {
 			t.Errorf("the drain has sent %d pages, want the %d that are not spare", sent, livePages)
 		}
 

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
@@ -157,5 +158,45 @@ func TestPoolApproachesOneCache(t *testing.T) {
 
 	if pooled, res := replay(nodes, &Pool{SpillRate: 1e6}); pooled < 0.98 || 20*res.Spilled >= res.Evicted {
 		t.Errorf("even load: %.3f of the hits, with %d of %d blocks spilled", pooled, res.Spilled, res.Evicted)
+	}
+}
+
+// toolLoops returns conversations of a recurrent model, six at a time. After every fifth request, the template drops
+// the loop's reasoning, so the next prompt forks where the loop began.
+func toolLoops() Trace {
+	const live, turns, loopTurns, turnBlocks = 6, 20, 5, 3
+	tr, next := Trace{BlockTokens: 16}, uint64(0)
+	for range 8 {
+		var chains [live][]uint64
+		for turn := range turns {
+			for i, chain := range chains {
+				if turn > 0 && turn%loopTurns == 0 {
+					chain = slices.Clone(chain[:(turn-loopTurns+1)*turnBlocks])
+				}
+				for len(chain) < (turn+1)*turnBlocks {
+					next++
+					chain = append(chain, next)
+				}
+				chains[i] = chain
+				tr.Requests = append(tr.Requests, Request{
+					Blocks: chain, InputTokens: int64(len(chain)) * 16, Details: &Details{Sizes: Sizes{Attention: 1, State: 3}},
+				})
+			}
+		}
+	}
+	return tr
+}
+
+// A full node learns to keep the states to which tool loops return.
+func TestToolLoopsHitOnAFullNode(t *testing.T) {
+	replay := func(capacity int64) ClusterResult {
+		res, err := ReplayCluster(policy.Default, capacity, toolLoops(), Cluster{Nodes: 1, Route: func(int) int { return 0 }})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return res
+	}
+	if full, ample := replay(1000), replay(1<<20); full.Evicted == 0 || full.Hits < ample.Hits*99/100 {
+		t.Errorf("got %d hits and %d evictions, want about the %d hits of ample space", full.Hits, full.Evicted, ample.Hits)
 	}
 }
