@@ -40,7 +40,7 @@ func (f *flusher) storeDisplacing(batch *flushBatch) error {
 			err = batch.storeRemaining(f.lifecycle.ioCtx)
 		}
 
-		// Only now, or they might return to the gap.
+		// Queue the displaced blocks only after the granted pages are stored, or write-back could put them back in the gap.
 		f.mu.Lock()
 		for _, b := range pinned {
 			f.catalog.markDirty(b, flushSoon)

@@ -53,6 +53,7 @@ func openScriptedNode(t *testing.T, d *datadriven.TestData) *scriptedNode {
 	ns := singlePartNamespace(4 * kib)
 	addPart := func(name string, lastBlocks uint32) {
 		part := paging.Part{Name: name, PageBytes: 4 * kib, BlocksPerPage: 1, LastBlocks: lastBlocks}
+		part.PageBytes *= option(t, d, "state-size", uint64(1))
 		ns.Layout.Parts = append(ns.Layout.Parts, part)
 	}
 	for i := range option(t, d, "states", 0) {
@@ -80,11 +81,11 @@ func openScriptedNode(t *testing.T, d *datadriven.TestData) *scriptedNode {
 		cfg.Devices = []storage.Device{openDevice(t, mib)}
 	}
 	var disks []storage.Durable
-	if pages := option(t, d, "disk", int64(0)); pages > 0 {
-		disks = append(disks, tiertest.NewMap(pages*4*kib))
+	for _, pages := range option(t, d, "disk", []int{}) {
+		disks = append(disks, tiertest.NewMap(int64(pages)*4*kib))
 	}
 
-	n.testCache = openCache(t, ns, mib, cfg, disks...)
+	n.testCache = openCache(t, ns, option(t, d, "ram", int64(1))*mib, cfg, disks...)
 	t.Cleanup(func() {
 		for _, lease := range n.leases {
 			lease.Release()
@@ -222,6 +223,8 @@ func (n *scriptedNode) execute(c *scriptCommand) {
 		for _, hash := range blocks {
 			n.Uploads().EndUploads([]paging.BlockID{{Namespace: n.nsID, Hash: hash}})
 		}
+	case "tenant":
+		n.setLimits(tier.Quota{RAMOnly: option(t, d, "ram-only", false)})
 	case "sleep":
 		time.Sleep(option(t, d, "for", time.Duration(0)))
 		n.Tick()

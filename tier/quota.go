@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // Quota is a tenant's share of each tier, in bytes of allocated slots. It is both a limit and a
@@ -100,6 +101,7 @@ func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 		t.quota = after[t.name]
 		if h.catalog.lastLevelOf(t) != previous {
 			hasNewLastLevel = true
+			previous.shares[t.num].spareShare = policy.SpareShare{} // nothing would shrink it any more
 		}
 	}
 	for _, l := range h.catalog.levels {
