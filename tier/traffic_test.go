@@ -118,22 +118,6 @@ func TestEachTokenCountsOnce(t *testing.T) {
 	}
 }
 
-// The saved prefill time uses the configured rate until an engine reports its own.
-func TestPrefillTimeSavedPrefersTheEngineRate(t *testing.T) {
-	e := engineCalls{
-		openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{PrefillRate: 2}),
-		promptHashes(1, 4),
-	}
-	e.store(0, 4)
-	e.read(4, tier.FetchRequest{})
-	e.read(4, tier.FetchRequest{PrefillRate: 8})
-
-	tokens := 4 * float64(e.ns.Layout.BlockTokens)
-	if got := e.Traffic()[0].PrefillSavedSeconds; got != tokens/2+tokens/8 {
-		t.Errorf("got %v s saved, want %v", got, tokens/2+tokens/8)
-	}
-}
-
 // Hits are counted by source tier. While a 1 s peer read and a 3 s disk read overlap, the time is
 // charged to the network, and only the remainder to the disk.
 func TestHitsAndWaitsByStage(t *testing.T) {

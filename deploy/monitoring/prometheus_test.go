@@ -82,7 +82,7 @@ func startCluster(t *testing.T) (nodes []node) {
 
 		n := node{Node: servertest.Start(t, cfg, servertest.Drivers())}
 		n.engine = must(client.Open(t.Context(), client.Config{
-			Socket: cfg.Socket, Token: token, DevicePool: true, PrefillRate: 1,
+			Socket: cfg.Socket, Token: token, DevicePool: true,
 			CallTimeout: time.Minute, DialTimeout: time.Minute, StallTimeout: time.Minute,
 		}))(t)
 		t.Cleanup(func() { n.engine.Close() })

@@ -3522,8 +3522,7 @@ type CacheUsage struct {
 	ReadBytes uint64 `protobuf:"varint,7,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
 	// Page bytes that engines committed.
 	WrittenBytes uint64 `protobuf:"varint,8,opt,name=written_bytes,json=writtenBytes,proto3" json:"written_bytes,omitempty"`
-	// timed_hit_tokens divided by the engine's prefill rate, or else by the node's prefill-rate setting. Ignore it if
-	// those are 0: release 0.3 assumes a rate.
+	// Not set since release 0.5. Ignore the estimate of an older node, which concurrent requests inflate.
 	PrefillSecondsSaved float64 `protobuf:"fixed64,9,opt,name=prefill_seconds_saved,json=prefillSecondsSaved,proto3" json:"prefill_seconds_saved,omitempty"`
 	// Time that fetches waited.
 	ReadWait *WaitTimes `protobuf:"bytes,10,opt,name=read_wait,json=readWait,proto3" json:"read_wait,omitempty"`
@@ -3535,7 +3534,7 @@ type CacheUsage struct {
 	NewTokens uint64 `protobuf:"varint,13,opt,name=new_tokens,json=newTokens,proto3" json:"new_tokens,omitempty"`
 	// Missed tokens that it remembers evicting, or that follow such a gap.
 	EvictedTokens uint64 `protobuf:"varint,14,opt,name=evicted_tokens,json=evictedTokens,proto3" json:"evicted_tokens,omitempty"`
-	// Hit tokens for which a measured or configured prefill rate was known.
+	// Not set since release 0.5.
 	TimedHitTokens uint64 `protobuf:"varint,15,opt,name=timed_hit_tokens,json=timedHitTokens,proto3" json:"timed_hit_tokens,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

@@ -1948,8 +1948,7 @@ type LookupRequest struct {
 	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
 	Uncounted bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
-	// The engine's measured or configured prefill rate, from which the node derives the time that hits save. It
-	// affects no load. 0: unknown.
+	// Sent by clients of release 0.4, and ignored.
 	PrefillTokensPerSecond float64 `protobuf:"fixed64,8,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
 	// What a trace needs to know about the request behind a counted lookup of a prefix. Absent: the engine has
 	// the blocks before first_block, and they are unknown. Release 0.3 ignores this field.

@@ -15,11 +15,8 @@ var (
 		"evicted_tokens_total",
 		"Missed tokens that this node remembers evicting; a lower bound.",
 	)
-	readBytes      = perModel("read_bytes_total", "Page bytes that engines fetched.")
-	writtenBytes   = perModel("written_bytes_total", "Page bytes that engines committed.")
-	timedHitTokens = perModel("timed_hit_tokens_total", "Tokens served while a prefill rate was known.")
-	prefillSaved   = perModel("prefill_saved_seconds_total",
-		"Timed hit tokens divided by the rate that the engine has measured or was given, or else by prefill-rate.")
+	readBytes     = perModel("read_bytes_total", "Page bytes that engines fetched.")
+	writtenBytes  = perModel("written_bytes_total", "Page bytes that engines committed.")
 	refusedWrites = perModel("refused_writes_total",
 		"Reservations that were cut short, by reason: over_quota or no_space.", "reason")
 	waitSeconds = perModel("wait_seconds_total",
@@ -66,8 +63,6 @@ func collectTraffic(emit emitFunc, m *Snapshot) {
 		emitForModel(evictedTokens, float64(t.EvictedTokens))
 		emitForModel(readBytes, float64(t.ReadBytes))
 		emitForModel(writtenBytes, float64(t.WrittenBytes))
-		emitForModel(timedHitTokens, float64(t.TimedHitTokens))
-		emitForModel(prefillSaved, t.PrefillSavedSeconds)
 		emitForModel(refusedWrites, float64(t.OverQuotaWrites), paging.ReasonOverQuota.String())
 		emitForModel(refusedWrites, float64(t.NoSpaceWrites), paging.ReasonNoSpace.String())
 		for stage := range waittime.Stage(waittime.NumStages) {

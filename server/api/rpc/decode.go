@@ -382,7 +382,7 @@ func decodeMode(m kvtierv1.FetchMode) (tier.Mode, error) {
 
 // decodePrefillRate validates an engine's prefill rate, in tokens per second. 0 means unknown.
 func decodePrefillRate(rate float64) (float64, error) {
-	// Hit tokens are divided by the rate, so a tiny one would overflow the time saved.
+	// Tokens are divided by the rate, so a tiny one would overflow their prefill time.
 	if (rate != 0 && rate < 1) || math.IsNaN(rate) || math.IsInf(rate, 0) {
 		return 0, invalid("prefill rate is %v tokens per second, want at least 1, or 0 if unknown", rate)
 	}

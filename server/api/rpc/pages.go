@@ -169,15 +169,10 @@ func (p *pagesService) decodeLookup(
 		return tier.FetchRequest{}, err
 	}
 
-	rate, err := decodePrefillRate(m.GetPrefillTokensPerSecond())
-	if err != nil {
-		return tier.FetchRequest{}, err
-	}
-
 	mode, err := decodeMode(m.GetMode())
 	return tier.FetchRequest{
 		Namespace: c.namespace, Hashes: c.hashes, FirstBlock: int(m.GetFirstBlock()), Parts: c.parts, Mode: mode,
-		SkipHitStats: m.GetUncounted(), PrefillRate: rate,
+		SkipHitStats:      m.GetUncounted(),
 		HasSlidingWindows: m.GetPrompt().GetResumeData() == kvtierv1.ResumeData_RESUME_DATA_WINDOWS,
 	}, err
 }

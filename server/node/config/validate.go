@@ -219,9 +219,6 @@ func (c *Config) validateListeners(p *problems) {
 	*p = append(*p, c.CheckExposure(Membership{Member: c.WantsCluster(), HasPeers: c.Join != ""}))
 
 	// Check the observability settings.
-	if c.PrefillRate < 0 {
-		p.add("prefill-rate", "must be at least 1 token per second, or 0 if unknown")
-	}
 	if c.Pprof && c.HTTPListen == Off && c.HTTPSListen == Off {
 		p.add("pprof", "requires http-listen or https-listen")
 	}

@@ -203,7 +203,6 @@ class Client:
             raise InvalidError(f"prefill_rate is {prefill_rate}, want at least 1 token per second, or 0 if unknown")
 
         self._prefill_rate = prefill_rate
-        self._reported_rate = prefill_rate  # sent with lookups; unlike _prefill_rate, it never makes a block miss
         self.timeouts = Timeouts(call_timeout, stall_timeout, dial_timeout, max_lease_duration)
         self.ranks = tuple(ranks)
         self.read_budget = _stream.Budget(read_buffer_bytes)
@@ -475,13 +474,6 @@ class Client:
             raise InvalidError(f"register namespace: got an ID of {len(response.namespace_id)} bytes, want 32")
         return response
 
-    def report_prefill_rate(self, tokens_per_second: float) -> None:
-        """Tell the node the engine's measured prefill rate, with the next lookups. Never blocks.
-
-        The node derives from it the time that hits save. It affects no load. A rate below 1 counts as 1.
-        """
-        self._reported_rate = max(tokens_per_second, 1.0)
-
     # Reading.
 
     def peek(
@@ -522,7 +514,6 @@ class Client:
             self._report_found_prompt(request, prompt)
             return Prefix(0, 0, ())
 
-        request["prefill_tokens_per_second"] = self._reported_rate
         if parts:
             request["parts"] = encode_parts(parts)
         preceding = _pack_preceding(hashes, first_block)
@@ -651,7 +642,6 @@ class Client:
             "parts": encode_parts(parts) if parts else None,
             "mode": enum_value(mode),
             "uncounted": not counted,
-            "prefill_tokens_per_second": self._reported_rate,
         }
         if counted and mode is Mode.PREFIX:
             request["prompt"] = _describe_prompt(hashes, first_block, prompt)

@@ -103,18 +103,7 @@ func describeServed(u *kvtierv1.CacheUsage) string {
 	if served == 0 {
 		return text
 	}
-	text += ": " + strings.Join(sources, ", ")
-
-	// Time is shown only with the rate that it comes from.
-	if u.TimedHitTokens == 0 {
-		return text
-	}
-	subject := "that"
-	if u.TimedHitTokens < served {
-		subject = fmt.Sprintf("%d of them", u.TimedHitTokens)
-	}
-	return fmt.Sprintf("%s; %s saved %.1f s of prefill at %.0f tokens/s",
-		text, subject, u.PrefillSecondsSaved, float64(u.TimedHitTokens)/u.PrefillSecondsSaved)
+	return text + ": " + strings.Join(sources, ", ")
 }
 
 // describePrefill gives the tokens that have missed, by the cause that the node has observed.

@@ -1,6 +1,6 @@
 // Turns the nodes' counters into rates. The history exists only in this tab.
 
-import { compact, duration, seconds, sum } from "./format.js";
+import { seconds, sum } from "./format.js";
 
 const HISTORY_SECONDS = 600;
 const RECENT_SECONDS = 60;
@@ -38,21 +38,11 @@ export function usageCounters(usage) {
     evictedTokens: number("evictedTokens"),
     readBytes: number("readBytes"),
     writtenBytes: number("writtenBytes"),
-    timedHits: number("timedHitTokens"),
-    // Release 0.3 has no timed hits, and assumes a rate.
-    prefillSecondsSaved: number("timedHitTokens") > 0 ? number("prefillSecondsSaved") : 0,
     queueWait: wait("queue"),
     diskWait: wait("disk"),
     networkWait: wait("network"),
     deviceWait: wait("device"),
   };
-}
-
-/** Describes the prefill time that hits have saved, with the rate that it comes from. It is empty without a rate. */
-export function timeSaved({ hits, timedHits, prefillSecondsSaved }) {
-  if (!timedHits) return "";
-  const subject = timedHits < hits ? ` for ${compact(timedHits)} tokens` : "";
-  return `${duration(prefillSecondsSaved)}${subject} at ${compact(timedHits / prefillSecondsSaved)} tokens/s`;
 }
 
 /** Adds factor times each number in counters to total, and returns total. Both are objects or arrays. */

@@ -110,22 +110,17 @@ def test_evictions_are_not_blamed_on_the_client(rig: Rig, nodes: Nodes, model: s
     assert "stop matching" not in said, said
 
 
-def test_time_saved_comes_with_the_measured_rate(rig: Rig, nodes: Nodes) -> None:
-    node = nodes()
+def test_savings_of_a_batch_are_only_tokens(rig: Rig, nodes: Nodes) -> None:
+    node = nodes(prefill_rate="1000")  # as in a configuration of 0.4
     engine = rig.start(node, **LONG)
-
-    # A short prefill is no measurement.
-    hit(engine, text(100, "short"))
-    assert hit(engine, text(100, "short")) == 96
-    assert "saved" not in answers(node, engine)
-
     hit(engine, text(1000, "long"))
     rate = engine.metric("prefill_tokens_per_second")
     assert rate == pytest.approx(LONG["max_num_batched_tokens"] / STEP_SECONDS, rel=0.25)
-    hit(engine, text(100, "its lookup carries the rate"))
-    deliver_reports(engine)
-    assert hit(engine, text(1000, "long")) == 992
-    assert f"992 of them saved {992 / rate:.1f} s of prefill at {rate:.0f} tokens/s" in answers(node, engine)
+
+    for cached in (0, 384):
+        engine.wipe()
+        assert engine.hits(*(engine.send(text(385, i)) for i in range(6))) == [cached] * 6
+    assert answers(node, engine).splitlines()[0].endswith(f"requested tokens: {6 * 384} from ram")
 
 
 @pytest.mark.parametrize("model", ["dense", "page sizes"])

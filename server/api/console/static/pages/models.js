@@ -4,7 +4,7 @@ import { call, Feed } from "../api.js";
 import { isDown, nodes } from "../cluster.js";
 import { badge, el, empty, fromFeed, link, meter, missingNodes, muted, name, panel, table, update } from "../dom.js";
 import { base64ToHex, bytes, compact, count, duration, NONE, percent, shortID } from "../format.js";
-import { accumulate, timeSaved, usageCounters } from "../traffic.js";
+import { accumulate, usageCounters } from "../traffic.js";
 
 // Each of these calls makes every node scan its index.
 const STORAGE_INTERVAL_MS = 30_000;
@@ -55,8 +55,6 @@ function evictedShare({ usage }) {
   return `at least ${percent(usage.evictedTokens / (usage.tokens - usage.hits))} of the misses were evicted`;
 }
 
-const prefillSaved = ({ usage }) => el("div", `${compact(usage.hits)} tokens`, el("div", muted(timeSaved(usage))));
-
 function modelTable(all) {
   const models = modelTotals(all);
   const legend = [
@@ -75,7 +73,7 @@ function modelTable(all) {
         ["Prompt tokens", (m) => compact(m.usage.tokens), "number"],
         [["Hit rate", legend.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
         ["Misses", (m) => el("div", missReasons(m), el("div", evictedShare(m))), "wrap"],
-        ["Prefill saved", prefillSaved, "number"],
+        ["Prefill saved", (m) => `${compact(m.usage.hits)} tokens`, "number"],
         ["Read", (m) => bytes(m.usage.readBytes), "number"],
         ["Written", (m) => bytes(m.usage.writtenBytes), "number"],
       ],

@@ -4,7 +4,7 @@ import { Chart, SCALES } from "../chart.js";
 import * as cluster from "../cluster.js";
 import { badge, el, fromFeed, link, muted, note, panel, table, update } from "../dom.js";
 import { bytes, compact, count, duration, NONE, percent, plural, sum, TIER_NAMES } from "../format.js";
-import { accumulate, latencyQuantile, recentDeltas, recentPeriod, timeSaved, usageCounters } from "../traffic.js";
+import { accumulate, latencyQuantile, recentDeltas, recentPeriod, usageCounters } from "../traffic.js";
 import { planFeed, planTable } from "./migrations.js";
 import { role, usageMeter } from "./nodes.js";
 
@@ -106,7 +106,7 @@ function tiles(nodes) {
     tile("Token hit rate", percent(recent.usage.hits / recent.usage.tokens), period),
     tile("Prompt tokens per second", perSecondRecently, period),
     tile("Fetch latency, p99", duration(latencyQuantile(recent, 0.99)), period),
-    tile("Prefill saved since startup", `${compact(total.hits)} tokens`, timeSaved(total)),
+    tile("Prefill saved since startup", `${compact(total.hits)} tokens`, `of ${compact(total.tokens)} requested`),
   );
 }
 
