@@ -57,6 +57,9 @@ type FetchRequest struct {
 
 	// SkipHitStats leaves the request out of the token counts; see Traffic.
 	SkipHitStats bool
+	// IsTransfer says that a prefill engine has handed the prompt over to the caller, so reading it saves no prefill.
+	// It affects only the counters. SkipHitStats would also hide the request from the eviction policies.
+	IsTransfer bool
 	// PrefillRate is how fast the caller can compute the blocks instead, in tokens per second. Blocks
 	// that would load more slowly miss with paging.ReasonTooSlow. 0 disables this.
 	PrefillRate float64

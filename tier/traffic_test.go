@@ -89,6 +89,16 @@ func TestEachTokenCountsOnce(t *testing.T) {
 			e.lookup(tier.FetchRequest{SkipHitStats: true})
 			e.read(10, tier.FetchRequest{SkipHitStats: true})
 		}, 0, 0},
+		{"a handover of which only the start arrives", func(e engineCalls) {
+			e.lookup(tier.FetchRequest{IsTransfer: true})
+			e.read(4, tier.FetchRequest{IsTransfer: true})
+			if got := e.Traffic()[0].TransferredTokens / int64(e.ns.Layout.BlockTokens); got != 4 {
+				e.t.Errorf("%d blocks were transferred, want 4", got)
+			}
+			if got := e.Metrics().RAMHitBlocks; got != 0 {
+				e.t.Errorf("RAM has %d hits, want none", got)
+			}
+		}, 0, 6},
 		{"migration", func(e engineCalls) { e.read(10, tier.FetchRequest{Migration: true}) }, 0, 0},
 	} {
 		t.Run(test.name, func(t *testing.T) {

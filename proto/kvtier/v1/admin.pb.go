@@ -428,7 +428,7 @@ type GetStatusResponse struct {
 	Usage *CacheUsage `protobuf:"bytes,31,opt,name=usage,proto3" json:"usage,omitempty"`
 	// Why models get little from the cache. Their texts are also among the warnings.
 	Diagnoses []*Diagnosis `protobuf:"bytes,32,rep,name=diagnoses,proto3" json:"diagnoses,omitempty"`
-	// For people: the models whose prompts mostly stop matching the cache at one position, and where. These are no
+	// For people: the models whose missed tokens mostly follow one position of their prompts, and where. These are no
 	// warnings, because that is normal for prompts that share only their start.
 	CommonStops   []string `protobuf:"bytes,33,rep,name=common_stops,json=commonStops,proto3" json:"common_stops,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3536,8 +3536,10 @@ type CacheUsage struct {
 	EvictedTokens uint64 `protobuf:"varint,14,opt,name=evicted_tokens,json=evictedTokens,proto3" json:"evicted_tokens,omitempty"`
 	// Not set since release 0.5.
 	TimedHitTokens uint64 `protobuf:"varint,15,opt,name=timed_hit_tokens,json=timedHitTokens,proto3" json:"timed_hit_tokens,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Tokens that decode engines loaded after a handover from a prefill engine. They are neither requested nor hits.
+	TransferredTokens uint64 `protobuf:"varint,16,opt,name=transferred_tokens,json=transferredTokens,proto3" json:"transferred_tokens,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *CacheUsage) Reset() {
@@ -3671,6 +3673,13 @@ func (x *CacheUsage) GetEvictedTokens() uint64 {
 func (x *CacheUsage) GetTimedHitTokens() uint64 {
 	if x != nil {
 		return x.TimedHitTokens
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetTransferredTokens() uint64 {
+	if x != nil {
+		return x.TransferredTokens
 	}
 	return 0
 }
@@ -7772,7 +7781,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"ModelUsage\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x02 \x01(\tR\x05model\x12+\n" +
-	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\xdc\x05\n" +
+	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\x8b\x06\n" +
 	"\n" +
 	"CacheUsage\x12)\n" +
 	"\x10requested_tokens\x18\x01 \x01(\x04R\x0frequestedTokens\x12$\n" +
@@ -7793,7 +7802,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"new_tokens\x18\r \x01(\x04R\tnewTokens\x12%\n" +
 	"\x0eevicted_tokens\x18\x0e \x01(\x04R\revictedTokens\x12(\n" +
-	"\x10timed_hit_tokens\x18\x0f \x01(\x04R\x0etimedHitTokens\x1a?\n" +
+	"\x10timed_hit_tokens\x18\x0f \x01(\x04R\x0etimedHitTokens\x12-\n" +
+	"\x12transferred_tokens\x18\x10 \x01(\x04R\x11transferredTokens\x1a?\n" +
 	"\x11MissedTokensEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +

@@ -2053,7 +2053,9 @@ type Prompt struct {
 	EngineBlocks uint32 `protobuf:"varint,2,opt,name=engine_blocks,json=engineBlocks,proto3" json:"engine_blocks,omitempty"`
 	// What the engine saves only where a later request can resume. Without RESUME_DATA_WINDOWS, a full node takes a
 	// window of one page for a recurrent state, and does not keep the page before it for audits.
-	ResumeData    ResumeData `protobuf:"varint,3,opt,name=resume_data,json=resumeData,proto3,enum=kvtier.v1.ResumeData" json:"resume_data,omitempty"`
+	ResumeData ResumeData `protobuf:"varint,3,opt,name=resume_data,json=resumeData,proto3,enum=kvtier.v1.ResumeData" json:"resume_data,omitempty"`
+	// A prefill engine has served this request, so a trace must not record it again. Release 0.4 ignores it.
+	Transfer      bool `protobuf:"varint,4,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2107,6 +2109,13 @@ func (x *Prompt) GetResumeData() ResumeData {
 		return x.ResumeData
 	}
 	return ResumeData_RESUME_DATA_UNSPECIFIED
+}
+
+func (x *Prompt) GetTransfer() bool {
+	if x != nil {
+		return x.Transfer
+	}
+	return false
 }
 
 // LookupResponse is the response of Lookup.
@@ -2334,7 +2343,10 @@ type FetchRequest struct {
 	Windowed bool `protobuf:"varint,15,opt,name=windowed,proto3" json:"windowed,omitempty"`
 	// The load that the fetch belongs to. It then waits for that load's turn, and is not shortened
 	// before its timeout unless it has a prefill rate. Absent: it takes turns with the other reads.
-	Load          *Load `protobuf:"bytes,16,opt,name=load,proto3" json:"load,omitempty"`
+	Load *Load `protobuf:"bytes,16,opt,name=load,proto3" json:"load,omitempty"`
+	// A prefill engine has handed the prompt over, so its tokens count as transferred, and not as hits. Unlike
+	// uncounted, this has no effect on eviction. Release 0.4 ignores it.
+	Transfer      bool `protobuf:"varint,17,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2451,6 +2463,13 @@ func (x *FetchRequest) GetLoad() *Load {
 		return x.Load
 	}
 	return nil
+}
+
+func (x *FetchRequest) GetTransfer() bool {
+	if x != nil {
+		return x.Transfer
+	}
+	return false
 }
 
 // Load identifies the reads of one hit. All ranks send the same values, whether or not their node has
@@ -4621,7 +4640,9 @@ type ReadPagesRequest struct {
 	Uncounted bool `protobuf:"varint,8,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
 	// Time allowed for loading pages, without the time to send them. It is at most half of the time until the call's
 	// deadline, which is also what 0 selects. Nodes of 0.3 ignore it.
-	Timeout       *durationpb.Duration `protobuf:"bytes,9,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	Timeout *durationpb.Duration `protobuf:"bytes,9,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	// As in FetchRequest.
+	Transfer      bool `protobuf:"varint,10,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4710,6 +4731,13 @@ func (x *ReadPagesRequest) GetTimeout() *durationpb.Duration {
 		return x.Timeout
 	}
 	return nil
+}
+
+func (x *ReadPagesRequest) GetTransfer() bool {
+	if x != nil {
+		return x.Transfer
+	}
+	return false
 }
 
 // ReadPagesResponse is the header (first message) or a page chunk.
@@ -5556,12 +5584,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x04mode\x18\x05 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1c\n" +
 	"\tuncounted\x18\x06 \x01(\bR\tuncounted\x129\n" +
 	"\x19prefill_tokens_per_second\x18\b \x01(\x01R\x16prefillTokensPerSecond\x12)\n" +
-	"\x06prompt\x18\a \x01(\v2\x11.kvtier.v1.PromptR\x06prompt\"\x90\x01\n" +
+	"\x06prompt\x18\a \x01(\v2\x11.kvtier.v1.PromptR\x06prompt\"\xac\x01\n" +
 	"\x06Prompt\x12)\n" +
 	"\x10preceding_hashes\x18\x01 \x01(\fR\x0fprecedingHashes\x12#\n" +
 	"\rengine_blocks\x18\x02 \x01(\rR\fengineBlocks\x126\n" +
 	"\vresume_data\x18\x03 \x01(\x0e2\x15.kvtier.v1.ResumeDataR\n" +
-	"resumeData\"p\n" +
+	"resumeData\x12\x1a\n" +
+	"\btransfer\x18\x04 \x01(\bR\btransfer\"p\n" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
@@ -5574,7 +5603,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12\x1d\n" +
 	"\n" +
 	"engine_hit\x18\x04 \x01(\bR\tengineHit\x12\x1c\n" +
-	"\texclusive\x18\x05 \x01(\bR\texclusive\"\xf2\x03\n" +
+	"\texclusive\x18\x05 \x01(\bR\texclusive\"\x8e\x04\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5589,7 +5618,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19prefill_tokens_per_second\x18\r \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
 	"\tuncounted\x18\x0e \x01(\bR\tuncounted\x12\x1a\n" +
 	"\bwindowed\x18\x0f \x01(\bR\bwindowed\x12#\n" +
-	"\x04load\x18\x10 \x01(\v2\x0f.kvtier.v1.LoadR\x04load\">\n" +
+	"\x04load\x18\x10 \x01(\v2\x0f.kvtier.v1.LoadR\x04load\x12\x1a\n" +
+	"\btransfer\x18\x11 \x01(\bR\btransfer\">\n" +
 	"\x04Load\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12&\n" +
 	"\x0fdue_unix_micros\x18\x02 \x01(\x03R\rdueUnixMicros\"\x8e\x02\n" +
@@ -5753,7 +5783,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rGrantResponse\x125\n" +
 	"\blifetime\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\blifetime\x12\x18\n" +
 	"\arefusal\x18\x02 \x01(\tR\arefusal\x12#\n" +
-	"\rstored_blocks\x18\x03 \x01(\rR\fstoredBlocks\"\xcb\x02\n" +
+	"\rstored_blocks\x18\x03 \x01(\rR\fstoredBlocks\"\xe7\x02\n" +
 	"\x10ReadPagesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5763,7 +5793,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"firstBlock\x129\n" +
 	"\x19prefill_tokens_per_second\x18\a \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
 	"\tuncounted\x18\b \x01(\bR\tuncounted\x123\n" +
-	"\atimeout\x18\t \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\x82\x01\n" +
+	"\atimeout\x18\t \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x1a\n" +
+	"\btransfer\x18\n" +
+	" \x01(\bR\btransfer\"\x82\x01\n" +
 	"\x11ReadPagesResponse\x124\n" +
 	"\x06header\x18\x01 \x01(\v2\x1a.kvtier.v1.ReadPagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +

@@ -36,19 +36,20 @@ func (s *Service) nodeTraffic(m *metrics.Snapshot) *kvtierv1.NodeTraffic {
 // encodeTraffic converts cache counters to their protobuf form.
 func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 	out := &kvtierv1.CacheUsage{
-		RequestedTokens: uint64(t.Requested()),
-		HbmHitTokens:    uint64(t.HitTokens[paging.TierHBM]),
-		RamHitTokens:    uint64(t.HitTokens[paging.TierRAM]),
-		NvmeHitTokens:   uint64(t.HitTokens[paging.TierNVMe]),
-		PeerHitTokens:   uint64(t.PeerHits()),
-		StoreHitTokens:  uint64(t.StoreHitTokens),
-		MissedTokens:    map[string]uint64{},
-		NewTokens:       uint64(t.NewTokens),
-		EvictedTokens:   uint64(t.EvictedTokens),
-		ReadBytes:       uint64(t.ReadBytes),
-		WrittenBytes:    uint64(t.WrittenBytes),
-		ReadWait:        encodeWaitTimes(&t.ReadWait),
-		WriteWait:       encodeWaitTimes(&t.WriteWait),
+		RequestedTokens:   uint64(t.Requested()),
+		HbmHitTokens:      uint64(t.HitTokens[paging.TierHBM]),
+		RamHitTokens:      uint64(t.HitTokens[paging.TierRAM]),
+		NvmeHitTokens:     uint64(t.HitTokens[paging.TierNVMe]),
+		PeerHitTokens:     uint64(t.PeerHits()),
+		StoreHitTokens:    uint64(t.StoreHitTokens),
+		TransferredTokens: uint64(t.TransferredTokens),
+		MissedTokens:      map[string]uint64{},
+		NewTokens:         uint64(t.NewTokens),
+		EvictedTokens:     uint64(t.EvictedTokens),
+		ReadBytes:         uint64(t.ReadBytes),
+		WrittenBytes:      uint64(t.WrittenBytes),
+		ReadWait:          encodeWaitTimes(&t.ReadWait),
+		WriteWait:         encodeWaitTimes(&t.WriteWait),
 	}
 	for reason, tokens := range t.MissedTokens {
 		if tokens > 0 {

@@ -15,6 +15,8 @@ var (
 		"evicted_tokens_total",
 		"Missed tokens that this node remembers evicting; a lower bound.",
 	)
+	transferredTokens = perModel("transferred_tokens_total",
+		"Tokens that decode engines loaded after a handover from a prefill engine; neither requested nor hits.")
 	readBytes     = perModel("read_bytes_total", "Page bytes that engines fetched.")
 	writtenBytes  = perModel("written_bytes_total", "Page bytes that engines committed.")
 	refusedWrites = perModel("refused_writes_total",
@@ -61,6 +63,7 @@ func collectTraffic(emit emitFunc, m *Snapshot) {
 
 		emitForModel(newTokens, float64(t.NewTokens))
 		emitForModel(evictedTokens, float64(t.EvictedTokens))
+		emitForModel(transferredTokens, float64(t.TransferredTokens))
 		emitForModel(readBytes, float64(t.ReadBytes))
 		emitForModel(writtenBytes, float64(t.WrittenBytes))
 		emitForModel(refusedWrites, float64(t.OverQuotaWrites), paging.ReasonOverQuota.String())

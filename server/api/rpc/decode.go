@@ -332,6 +332,7 @@ const maxFetchTimeout = 10 * time.Minute
 func (d *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
 	*r = attach.FetchRequest{}
 	r.SkipHitStats = m.GetUncounted()
+	r.IsTransfer = m.GetTransfer()
 	r.Windowed = m.GetWindowed()
 	r.FirstBlock = int(m.GetFirstBlock())
 	if r.Load, err = decodeLoad(m.GetLoad()); err != nil {

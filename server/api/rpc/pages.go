@@ -172,7 +172,7 @@ func (p *pagesService) decodeLookup(
 	mode, err := decodeMode(m.GetMode())
 	return tier.FetchRequest{
 		Namespace: c.namespace, Hashes: c.hashes, FirstBlock: int(m.GetFirstBlock()), Parts: c.parts, Mode: mode,
-		SkipHitStats:      m.GetUncounted(),
+		SkipHitStats: m.GetUncounted(), IsTransfer: m.GetPrompt().GetTransfer(),
 		HasSlidingWindows: m.GetPrompt().GetResumeData() == kvtierv1.ResumeData_RESUME_DATA_WINDOWS,
 	}, err
 }

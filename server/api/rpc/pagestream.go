@@ -132,6 +132,7 @@ func (p *pagesService) resolveRead(
 	return &tier.FetchRequest{
 		PrefillRate:  rate,
 		SkipHitStats: m.GetUncounted(),
+		IsTransfer:   m.GetTransfer(),
 		Namespace:    c.namespace,
 		Hashes:       c.hashes,
 		FirstBlock:   int(m.GetFirstBlock()),

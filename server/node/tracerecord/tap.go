@@ -94,6 +94,9 @@ func (t *Tap) ObserveLookup(req *tier.FetchRequest, prompt *kvtierv1.Prompt, usa
 	if s == nil || req.SkipHitStats || !standsForAllRanks(&ns.Layout, req.Parts) {
 		return
 	}
+	if prompt.GetTransfer() {
+		return // the prefill engine's lookup stands for the request
+	}
 	if req.Mode != tier.ModePrefix {
 		s.countSetLookup()
 		return
@@ -124,7 +127,7 @@ func (t *Tap) ObserveLookup(req *tier.FetchRequest, prompt *kvtierv1.Prompt, usa
 // Any other fetch is only a step of a load. It may repeat for each rank, and have placeholders instead of hashes.
 func (t *Tap) ObserveFetch(req *tier.FetchRequest, usableBlocks int) {
 	s, ns := t.streamFor(req.Namespace)
-	if s == nil || req.SkipHitStats || !standsForAllRanks(&ns.Layout, req.Parts) {
+	if s == nil || req.SkipHitStats || req.IsTransfer || !standsForAllRanks(&ns.Layout, req.Parts) {
 		return
 	}
 

@@ -174,6 +174,7 @@ def fetch(
     call_timeout: float | None,
     prefill_rate: float,
     counted: bool,
+    transfer: bool,
 ) -> Lease:
     """Implement `Client.fetch` by receiving pages into process memory."""
     to_duration(timeout)  # validates the timeout
@@ -192,7 +193,7 @@ def fetch(
 
     try:
         if affordable_blocks:
-            _receive(conn, receiver, ns, hashes[:affordable_blocks], stream_timeout, prefill_rate, counted)
+            _receive(conn, receiver, ns, hashes[:affordable_blocks], stream_timeout, prefill_rate, counted, transfer)
         received_bytes = sum(page.size for page in receiver.pages or () if page is not None)
         budget.release(acquired_bytes - received_bytes)
         acquired_bytes = received_bytes
@@ -221,6 +222,7 @@ def _receive(
     stream_timeout: float,
     prefill_rate: float,
     counted: bool,
+    transfer: bool,
 ) -> None:
     """Call ReadPages and pass each message to receiver."""
     # The stream is silent while the node loads, and fails after the call timeout of silence, so the node must give up
@@ -234,6 +236,7 @@ def _receive(
         first_block=receiver.first,
         prefill_tokens_per_second=prefill_rate,
         uncounted=not counted,
+        transfer=transfer,
         timeout=to_duration(load_timeout),
     )
     conn.begin_call()

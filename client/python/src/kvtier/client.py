@@ -739,6 +739,7 @@ class Client:
         force_load: bool = False,
         windowed: bool = False,
         counted: bool = True,
+        transfer: bool = False,
         call_timeout: float | None = None,
         load: LoadKey | None = None,
     ) -> Lease:
@@ -763,6 +764,7 @@ class Client:
                 if it can return nothing within a timeout above 0. A remote client ignores this.
             counted: Count the blocks in the node's hit rate. Pass False if the call repeats another
                 one for the same prompt.
+            transfer: A prefill engine has handed the prompt over, so count the blocks as transferred, not as hits.
             call_timeout: Limit on the whole call.
             load: Read the pages in this load's turn; see `admit_load`. A remote client ignores this.
 
@@ -792,6 +794,7 @@ class Client:
                 call_timeout,
                 prefill_rate,
                 counted,
+                transfer,
             )
 
         if target_tier is Tier.HBM and conn.extents is not None:
@@ -807,6 +810,7 @@ class Client:
             lease_ttl=to_duration(ttl),
             windowed=windowed,
             uncounted=not counted,
+            transfer=transfer,
             prefill_tokens_per_second=prefill_rate,
             first_block=first_block,
             load=load.to_proto() if load else None,
@@ -1263,7 +1267,12 @@ def _describe_prompt(hashes: Hashes, first_block: int, prompt: Prompt | None) ->
     prompt = prompt or Prompt(first_block)
     first_byte = first_block * BLOCK_HASH_BYTES
     preceding = hashes[:first_byte] if isinstance(hashes, bytes) else b"".join(hashes[:first_block])
-    return {"preceding_hashes": preceding, "engine_blocks": prompt.engine_blocks, "resume_data": prompt.resume_data}
+    return {
+        "preceding_hashes": preceding,
+        "engine_blocks": prompt.engine_blocks,
+        "resume_data": prompt.resume_data,
+        "transfer": prompt.transfer,
+    }
 
 
 def _pack_preceding(hashes: Hashes, first_block: int) -> bytes:

@@ -282,6 +282,7 @@ class Prompt:
 
     engine_blocks: int  # leading blocks in the engine's own cache; earlier lookups have found those up to first_block
     resume_data: pages_pb2.ResumeData = pages_pb2.RESUME_DATA_UNSPECIFIED
+    transfer: bool = False  # a prefill engine has served the request, so a trace must not record it again
 
 
 @dataclass(frozen=True)

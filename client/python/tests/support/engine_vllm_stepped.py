@@ -362,7 +362,9 @@ class SteppedEngine(SimulatedEngine):
         for _ in range(count):
             self.rig.advance()
             if self._has_work():
-                _, has_computed = self.core.step_fn()
+                outputs, has_computed = self.core.step_fn()
+                for batch in (outputs or {}).values():
+                    self.params.update({output.request_id: output.kv_transfer_params for output in batch.outputs})
                 self.core.post_step(has_computed)
                 self.model_steps += has_computed
                 self.peak_blocks = max(self.peak_blocks, self.used_blocks)

@@ -131,6 +131,9 @@ func trafficRows(s *kvtierv1.GetStatusResponse) (rows [][]string) {
 	if s.Usage.GetRequestedTokens() > 0 {
 		rows = append(rows, []string{"served", describeServed(s.Usage)})
 	}
+	if tokens := s.Usage.GetTransferredTokens(); tokens > 0 {
+		rows = append(rows, []string{"handovers", fmt.Sprintf("%d tokens transferred from prefill engines", tokens)})
+	}
 	if len(s.Usage.GetMissedTokens()) > 0 {
 		rows = append(rows, []string{"prefill", describePrefill(s.Usage)})
 	}

@@ -69,6 +69,9 @@ func summary(before, after sample, asGiven bool) string {
 	if hit := hitTokens(now) - hitTokens(was); hit > 0 {
 		return fmt.Sprintf("%d tokens were served from the cache, of %d looked up", hit, requested)
 	}
+	if transferred := now.GetTransferredTokens() - was.GetTransferredTokens(); transferred > 0 {
+		return fmt.Sprintf("%d tokens were transferred from prefill engines", transferred)
+	}
 	return "no tokens were served from the cache: " + likelyCause(before, after, asGiven)
 }
 
@@ -80,7 +83,9 @@ func hitTokens(u *kvtierv1.CacheUsage) uint64 {
 // hasTraffic reports whether an engine has looked up or stored a block between two samples.
 func hasTraffic(before, after sample) bool {
 	was, now := before.status.GetUsage(), after.status.GetUsage()
-	return now.GetRequestedTokens() != was.GetRequestedTokens() || now.GetWrittenBytes() != was.GetWrittenBytes()
+	return now.GetRequestedTokens() != was.GetRequestedTokens() ||
+		now.GetTransferredTokens() != was.GetTransferredTokens() ||
+		now.GetWrittenBytes() != was.GetWrittenBytes()
 }
 
 // likelyCause explains why there was no hit. The node's own diagnosis needs many calls, which a short run lacks.

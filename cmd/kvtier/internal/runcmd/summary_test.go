@@ -32,6 +32,8 @@ func TestSummary(t *testing.T) {
 		"30 tokens were served from the cache, of 60 looked up":        {hits(1, 10), hits(1, 40)},
 		"2 tokens were served from the cache since the node restarted": {hits(1, 10), hits(2, 2)},
 
+		"7 tokens were transferred": {after: sample{status: &status{Usage: &traffic{TransferredTokens: 7}}}},
+
 		"did not connect":     {hits(1, 10), hits(1, 10)},
 		"stored nothing":      {after: misses(&traffic{NewTokens: 1})},
 		"raise --ram":         {after: misses(&traffic{EvictedTokens: 1})},

@@ -58,6 +58,7 @@ class LoadJob:
     first_needed: dict[int, int] = field(default_factory=dict)  # by group, a block before which it needs no page
     rows: list[int] | None = None  # if blocks without pages are left out: each hash's distance from block `first`
     turn: Turn | None = None  # replaces timeout and force, unless the worker's node runs release 0.4
+    is_transfer: bool = False  # a prefill engine has handed the prompt over, so the load is no hit
 
     def only_rows(self, rows: list[int]) -> LoadJob:
         """Return the same load with only some of its hashes. rows ascend, and include the last one."""

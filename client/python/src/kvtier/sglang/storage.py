@@ -174,7 +174,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         def lookup() -> list[bool]:
             if self._pool(name).logical:
                 return [True] * len(keys)
-            counted = self._counts_toward_hit_rate(name)
+            counted = self._counts_toward_hit_rate(name) and not self._engine.only_decodes
             found = self._client.lookup(self._namespace(name), hash_keys(keys), counted=counted)
             return [tier is not Tier.NONE for tier in found.tiers]
 
@@ -299,7 +299,14 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     def _fetch_pages(self, keys: list[str], copy_out: CopyPage, name: str = KV) -> list[bool]:
         """Copy each stored page with copy_out. SGLang uses the pages before the first miss."""
         ns, counted = self._namespace(name), self._counts_toward_hit_rate(name)
-        lease = self._client.fetch(ns, hash_keys(keys), mode=Mode.SET, timeout=self._fetch_timeout, counted=counted)
+        lease = self._client.fetch(
+            ns,
+            hash_keys(keys),
+            mode=Mode.SET,
+            timeout=self._fetch_timeout,
+            counted=counted,
+            transfer=self._engine.only_decodes,
+        )
         succeeded = [False] * len(keys)
         for row in range(lease.rows):
             page = lease.page(row)

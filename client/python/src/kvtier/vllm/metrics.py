@@ -21,7 +21,8 @@ def cpu_copy_gauge(cause: Cause) -> str:
 
 _CAUSES = {cpu_copy_gauge(cause): cause for cause in Cause}
 COUNTERS = {
-    "hit_tokens": "Prompt tokens loaded from kvtier.",
+    "hit_tokens": "Prompt tokens loaded from kvtier, except for handovers.",
+    "transferred_tokens": "Prompt tokens loaded after a handover from a prefill engine.",
     "loads": "Prefixes loaded from kvtier.",
     "admitted_loads": "Hits on disks, peers or the object store that the engine decided to load.",
     "declined_loads": "Such hits that it computed, wholly or in part, because loading would have taken longer.",

@@ -19,6 +19,7 @@ import sglang_cpu  # noqa: F401  # isort: split
 import torch
 from conftest import chain_lengths, eventually, token_counts
 from launcher import Node, Nodes
+from servers import metric_total
 from sglang.srt import runtime_context
 from sglang.srt.disaggregation.decode_kvcache_offload_manager import DecodeKVCacheOffloadManager
 from sglang.srt.lora.lora_registry import LoRARef
@@ -425,6 +426,23 @@ def test_decode_offload_is_fenced_by_its_request(backend: Any, engine: Any, node
     eventually("the purge to be announced", lambda: storage._client.latest_purge() > before)
     assert offload(Req("new", "", array("q", [2] * PAGE), SamplingParams())) == [True]
     assert offload(old) == [False]
+
+
+@pytest.mark.parametrize(("mode", "requested", "transferred"), [("prefill", 2 * PAGE, 0), ("decode", 0, PAGE)])
+def test_loads_of_a_decode_engine_are_transfers(
+    backend: Any, engine: Any, node: Node, mode: str, requested: int, transferred: int
+) -> None:
+    def totals() -> list[int]:
+        return [metric_total(node, f"kvtier_cache_{name}_tokens_total") for name in ("requested", "transferred")]
+
+    engine(disaggregation_mode=mode)
+    storage = backend(pool("page_first"), model_name=f"counts of {mode}")
+    stored, absent = "a" * 64, "b" * 64
+    assert storage.batch_set_v1([stored], indices([0])) == [True]
+    before = totals()
+    assert storage.batch_exists([stored, absent]) == 1
+    assert storage.batch_get_v1([stored], indices([1])) == [True]
+    assert totals() == [before[0] + requested, before[1] + transferred]
 
 
 def test_hash_algorithm_names_what_token_queries_cannot_reproduce(engine: Any, tmp_path: Path) -> None:

@@ -255,7 +255,7 @@ def test_prefill_hands_over_to_decode_on_another_node(nodes: Nodes, weights: str
             assert decode.complete(ids, kv_transfer_params=handover) == want
 
         assert handover["kvtier_handover"]["blocks"] == CACHED_TOKENS // BLOCK_TOKENS
-        assert (counts["kvtier_hit_tokens"], decode.metrics()["kvtier_saved_bytes"]) == (CACHED_TOKENS, 0)
+        assert (counts["kvtier_transferred_tokens"], decode.metrics()["kvtier_saved_bytes"]) == (CACHED_TOKENS, 0)
 
         # Usage counts what the prefill engine found, not what the decode engine loaded from it.
         new = [token % 256 for token in prompt(TOKENS, seed=3)]
@@ -263,7 +263,7 @@ def test_prefill_hands_over_to_decode_on_another_node(nodes: Nodes, weights: str
             handover = prefill.request("/v1/completions", prefill.body(tokens, 1))["kv_transfer_params"]
             with decode.counting() as counts:
                 usage = decode.request("/v1/completions", decode.body(tokens, 4, kv_transfer_params=handover))["usage"]
-            assert counts["kvtier_hit_tokens"] == CACHED_TOKENS
+            assert (counts["kvtier_transferred_tokens"], counts["kvtier_hit_tokens"]) == (CACHED_TOKENS, 0)
             assert usage["prompt_tokens_details"]["cached_tokens"] == cached
 
 

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import functools
 import itertools
+import json
 import re
+import subprocess
+from pathlib import Path
 
 import pytest
 from conftest import chain, eventually, local_client
 from engine_vllm_child import BLOCK
 from engine_vllm_stepped import STEP_SECONDS, Rig, SteppedEngine, rig, start_session_node, text
 from engine_vllm_windows import LONG, deliver_reports
-from launcher import Node, Nodes
+from launcher import BINARY, Node, Nodes
 from test_session import CLUSTER
 
 __all__ = ["rig"]
@@ -26,7 +29,8 @@ _chains = itertools.count(1)
 def answers(node: Node, engine: SteppedEngine) -> str:
     """Return the lines of the node's status that describe its traffic."""
     deliver_reports(engine)
-    return "\n".join(line for line in node.status().splitlines() if line.startswith(("served", "prefill", "warning")))
+    rows = ("served", "handovers", "prefill", "warning")
+    return "\n".join(line for line in node.status().splitlines() if line.startswith(rows))
 
 
 def number_before(words: str, said: str) -> int:
@@ -137,3 +141,57 @@ def test_prefetched_hit_counts_for_its_source(rig: Rig, nodes: Nodes, model: str
     tokens = hit(reader, text(330))
     assert tokens >= 256
     assert f"requested tokens: {tokens} from peers" in answers(second, reader)
+
+
+def hand_over(prefill: SteppedEngine, decode: SteppedEngine, prompt: list[int]) -> tuple[int, int]:
+    """Serve a prompt with two engines whose own caches are empty. Returns the tokens that each did not compute."""
+    prefill.wipe()
+    decode.wipe()
+    request = prefill.send(prompt, params={"do_remote_decode": True})
+    (cached,) = prefill.hits(request)
+    deliver_reports(prefill)
+    (received,) = decode.hits(decode.send(prompt, params=prefill.params[request.request_id]))
+    deliver_reports(decode)
+    return cached or 0, received or 0
+
+
+@pytest.mark.parametrize("model", [*MODELS, "indexer", "dflash"])
+@pytest.mark.parametrize("roles", [("kv_producer", "kv_consumer"), ("kv_both", "kv_both")], ids="-".join)
+def test_handover_is_a_transfer(rig: Rig, nodes: Nodes, tmp_path: Path, model: str, roles: tuple[str, str]) -> None:
+    node = nodes(ram="256MiB")
+    prefill, decode = (rig.start(node, model, settings={"role": role}, **LONG) for role in roles)
+    trace = tmp_path / "trace"
+    command = [BINARY, "trace", "record", trace, "--socket", node.socket, "--max-requests=3"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as recorder:
+        try:
+            assert recorder.stderr.readline().startswith("recording")
+            served = [hand_over(prefill, decode, text(tokens + 1, tokens)) for tokens in (256, 512, 256)]
+            assert recorder.wait(60) == 0
+        finally:
+            recorder.kill()
+
+    # Only the prefill engine's repetition has saved anything.
+    assert served == [(0, 256), (0, 512), (256, 256)]
+    first, second, third = (json.loads(line)["hash_ids"][0] for line in trace.read_text().splitlines())
+    assert first == third != second
+    said = answers(node, decode)
+    assert (number_before("from ram", said), number_before("tokens transferred", said)) == (256, 1024), said
+    assert (decode.metric("hit_tokens"), decode.metric("transferred_tokens")) == (0, 1024)
+
+    # The role does not make a load a transfer.
+    assert hit(decode, text(257, 256)) == decode.metric("hit_tokens") == 256
+
+
+def test_audited_block_of_a_handover_is_no_hit(rig: Rig, nodes: Nodes) -> None:
+    node = nodes()
+    prefill, decode = rig.start(node), rig.start(node, settings={"audit": "report"})
+    assert hand_over(prefill, decode, text(257)) == (0, 256 - BLOCK)
+    assert decode.metric("audits") > 0
+    assert " 0 of 256 requested tokens" in answers(node, decode)
+
+
+def test_load_in_place_of_another_connectors_transfer_is_no_hit(rig: Rig, nodes: Nodes) -> None:
+    engine = rig.start(nodes())
+    engine.store(text(257))
+    assert engine.hits(engine.send(text(257), params={"do_remote_prefill": True, "remote_engine_id": "p"})) == [256]
+    assert (engine.metric("hit_tokens"), engine.metric("transferred_tokens")) == (0, 256)
