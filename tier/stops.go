@@ -5,14 +5,18 @@ import (
 	"slices"
 )
 
-// This file finds a position at which most of a model's prompts stop matching the cache. A client that changes a
-// token there in each request loses every later hit, although no counter shows an eviction or an error.
+// This file finds a position at which the prompts that cause most of a model's missed tokens stop matching the cache.
+// A client that changes a token there in each request loses every later hit, although no counter shows an eviction or
+// an error.
 
 const (
 	// stopLogSize is the number of prompts that are remembered for each model.
 	stopLogSize = 256
 	// minPromptsForCommonStop is the fewest of them from which a conclusion is drawn.
 	minPromptsForCommonStop = 16
+	// minStoppedPrompts is the fewest that must stop at the position. A few long, new documents can cause most of the
+	// missed tokens too, but are no pattern.
+	minStoppedPrompts = 8
 
 	// Two positions are about the same if they differ by a tenth, or by minStopTolerance tokens. Clients put text
 	// of varying length, such as a directory's name, before the part that changes.
@@ -20,9 +24,14 @@ const (
 	minStopTolerance     = 128
 )
 
-// promptStop says where a prompt stopped matching the cache, and how much of it came after that. Both are in tokens.
-// It is the zero value for a prompt that hit in full, or whose miss has a known cause, such as an eviction.
-type promptStop struct{ position, missed int64 }
+// promptStop says where a prompt stopped matching the cache. All fields are in tokens.
+type promptStop struct {
+	missed int64 // for any cause
+
+	// The position, and how much of the prompt came after it. Both are 0 for a prompt that hit in full, or whose miss
+	// has a known cause, such as an eviction.
+	position, unmatched int64
+}
 
 // stopLog is a ring buffer of a model's latest prompts. Guarded by the indexLock.
 type stopLog struct {
@@ -39,15 +48,17 @@ func (l *stopLog) add(stop promptStop) {
 	l.oldest = (l.oldest + 1) % stopLogSize
 }
 
-// CommonStop reports that most of a model's latest prompts stop matching the cache at about the same position.
+// CommonStop reports that most of a model's latest missed tokens follow about the same position of their prompts.
 type CommonStop struct {
 	Tenant string
 	Model  string // as in ModelTraffic
 
-	// The median of the positions, in tokens. A position is the start of a prompt's first absent block.
+	// The median of the positions, weighted by their cost. A position is the start of a prompt's first absent block.
 	Token int64
 	// The prompts that stop there, and all that were examined.
 	Stopped, Prompts int
+	// The tokens that the former have missed, and all that the latter have missed.
+	StoppedTokens, MissedTokens int64
 }
 
 // CommonStops returns the CommonStop of each model that has one, in order of tenant and model.
@@ -73,26 +84,49 @@ func (h *Hierarchy) CommonStops() (all []CommonStop) {
 	return all
 }
 
-// findCommonStop returns the position near which more than half of the prompts stop. It overwrites prompts.
+// findCommonStop returns the position near which the prompts with more than half of the missed tokens stop. It
+// overwrites prompts.
 func findCommonStop(prompts []promptStop) (common CommonStop, exists bool) {
 	common.Prompts = len(prompts)
-	stops := slices.DeleteFunc(prompts, func(stop promptStop) bool { return stop.missed == 0 })
-	if common.Prompts < minPromptsForCommonStop || len(stops) == 0 {
+	if common.Prompts < minPromptsForCommonStop {
 		return common, false
 	}
 
-	// If a majority stops close together, the median is one of them.
-	slices.SortFunc(stops, func(a, b promptStop) int { return cmp.Compare(a.position, b.position) })
-	common.Token = stops[len(stops)/2].position
+	for _, prompt := range prompts {
+		common.MissedTokens += prompt.missed
+	}
+	stops := slices.DeleteFunc(prompts, func(stop promptStop) bool { return stop.unmatched == 0 })
+
+	// If the prompts with a majority of the tokens stop close together, the median is one of them.
+	common.Token = weightedMedianPosition(stops)
 	tolerance := max(common.Token/stopToleranceDivisor, minStopTolerance)
 
 	for _, stop := range stops {
 		// The turns of a healthy conversation also stop close together once it is long. But each stops where the
 		// previous one ended, so they are as far apart as they are long.
 		distance := max(stop.position-common.Token, common.Token-stop.position)
-		if distance <= min(tolerance, stop.missed/2) {
+		if distance <= min(tolerance, stop.unmatched/2) {
 			common.Stopped++
+			common.StoppedTokens += stop.missed
 		}
 	}
-	return common, 2*common.Stopped > common.Prompts
+	return common, common.Stopped >= minStoppedPrompts && 2*common.StoppedTokens > common.MissedTokens
+}
+
+// weightedMedianPosition returns the median of the positions, in which each counts once for every missed token.
+// It sorts prompts.
+func weightedMedianPosition(prompts []promptStop) int64 {
+	var total, passed int64
+	for _, stop := range prompts {
+		total += stop.missed
+	}
+
+	slices.SortFunc(prompts, func(a, b promptStop) int { return cmp.Compare(a.position, b.position) })
+	for _, stop := range prompts {
+		passed += stop.missed
+		if 2*passed > total {
+			return stop.position
+		}
+	}
+	return 0
 }

@@ -21,7 +21,19 @@ func TestCommonStops(t *testing.T) {
 		{name: "after text of varying length", lengths: func(i int) (int, int) { return 100 + i%5, 30 }, want: 102},
 		{name: "beside other clients", lengths: func(i int) (int, int) { return []int{3, 100, 100}[i%3], 9 }, want: 100},
 		{name: "a long conversation", lengths: func(i int) (int, int) { return 160 + i, 1 }},
-		{name: "most prompts hit", lengths: func(i int) (int, int) { return 100, []int{0, 0, 9}[i%3] }},
+		{name: "most prompts hit", lengths: func(i int) (int, int) { return 100, []int{0, 0, 9}[i%3] }, want: 100},
+		{name: "a costly minority", want: 20, lengths: func(i int) (int, int) {
+			return []int{20, 100, 100, 100}[i%4], []int{50, 1, 1, 1}[i%4]
+		}},
+		{name: "a cheap majority", lengths: func(i int) (int, int) {
+			return []int{20 + 4*i, 3, 3, 3}[i%4], []int{50, 1, 1, 1}[i%4]
+		}},
+		{name: "a few long documents", lengths: func(i int) (int, int) {
+			if i%10 == 0 {
+				return 3, 500
+			}
+			return 160 + i, 1
+		}},
 		{name: "unknown positions", lengths: func(int) (int, int) { return 100, 9 }, engineLayout: "sglang-0.6/page_first"},
 	} {
 		t.Run(test.name, func(t *testing.T) {

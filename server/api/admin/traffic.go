@@ -63,8 +63,9 @@ func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 // client that changes its prefix from requests that share only a system prompt.
 func describeCommonStop(stop tier.CommonStop) string {
 	return fmt.Sprintf("model %q of tenant %q: %d of the last %d prompts stop matching a stored prefix near token %d; "+
+		"they cause %d of %d missed tokens; "+
 		"if they should share more, see docs/troubleshooting.md#prompts-stop-matching-at-one-position",
-		stop.Model, stop.Tenant, stop.Stopped, stop.Prompts, stop.Token)
+		stop.Model, stop.Tenant, stop.Stopped, stop.Prompts, stop.Token, stop.StoppedTokens, stop.MissedTokens)
 }
 
 // encodeWaitTimes converts the time spent waiting in each stage to its protobuf form.

@@ -86,6 +86,18 @@ def test_status_says_where_prompts_stop_matching(rig: Rig, nodes: Nodes, model: 
         assert f"of the last {6 * AGENTS} prompts stop matching a stored prefix near token {len(TOOLS)};" in said
 
 
+@pytest.mark.parametrize("changing_agents", [0, 1, 3])
+def test_status_finds_a_minority_that_causes_most_prefill(rig: Rig, nodes: Nodes, changing_agents: int) -> None:
+    node = nodes(ram="256MiB")
+    engine = rig.start(node, **LONG | {"max_num_batched_tokens": 2048})
+    for turn, agent in itertools.product(range(24), range(10)):
+        clock = [agent, turn if agent < changing_agents else 0]
+        hit(engine, TOOLS + clock + text(256 + BLOCK * turn, agent))
+
+    positions = re.findall(r"stop matching a stored prefix near token (\d+)", answers(node, engine))
+    assert positions == ([str(len(TOOLS))] if changing_agents else [])
+
+
 @pytest.mark.parametrize("model", ["gemma", "qwen"])
 def test_fork_without_a_window_or_state_is_no_eviction(rig: Rig, nodes: Nodes, model: str) -> None:
     node = nodes(ram="256MiB")
