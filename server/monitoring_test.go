@@ -24,7 +24,7 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 	// sendPrompts acts as an engine that handles 40 prompts and stores those that miss. For prompt
 	// i, hashSeed(i) selects the block hashes and dataSeed(i) selects the KV data. If dataSeed is
 	// nil, nothing is stored.
-	sendPrompts := func(model string, hashSeed, dataSeed func(i int) int) {
+	sendPrompts := func(model string, hashSeed, dataSeed func(i int) int) paging.NamespaceID {
 		layout := testNamespace(4096, onePart)
 		layout.Layout.Model = model
 		ns, err := engine.RegisterNamespace(t.Context(), layout)
@@ -46,13 +46,15 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+		return ns
 	}
 
-	// The first two models are fine. "consumer" never stores, and "unseeded" gives the same data
+	// The first three models are fine. "consumer" never stores, and "unseeded" gives the same data
 	// different hashes.
 	sameSeed, uniqueSeed := func(int) int { return 0 }, func(i int) int { return i }
-	sendPrompts("healthy", sameSeed, sameSeed)
+	healthy := sendPrompts("healthy", sameSeed, sameSeed)
 	sendPrompts("cold", uniqueSeed, uniqueSeed)
+	sendPrompts("one-time", uniqueSeed, nil)
 	sendPrompts("consumer", sameSeed, nil)
 	sendPrompts("unseeded", uniqueSeed, sameSeed)
 
@@ -79,6 +81,19 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 	// The warnings expire once the traffic that caused them ages out.
 	node.Monitor().Tick(time.Now().Add(time.Hour))
 	node.Monitor().Tick(time.Now().Add(2 * time.Hour))
+	expectWarnings()
+
+	// A long reply writes for a whole window without a lookup.
+	for i := range 40 {
+		req := client.ReserveRequest{Namespace: healthy, Hashes: blockHashes(1000+i, 1)}
+		fill := func(row, part int, dst []byte) error {
+			fillPage(dst, req.Hashes[row], part)
+			return nil
+		}
+		if _, err := engine.WriteBlocks(t.Context(), req, client.CommitOptions{}, fill); err != nil {
+			t.Fatal(err)
+		}
+	}
 	expectWarnings()
 }
 

@@ -293,3 +293,28 @@ func TestPrefetchedHitsCountForTheirSource(t *testing.T) {
 		}
 	})
 }
+
+// Stored blocks miss with ReasonPartMissing for several causes, of which only one is the fault of a rank.
+func TestOnlyAMissingRankCountsAsIncomplete(t *testing.T) {
+	twoRanks, windowed := singlePartNamespace(pageBytes), slidingWindowNamespace()
+	twoRanks.Layout.Parts = append(twoRanks.Layout.Parts,
+		paging.Part{Name: "second", PageBytes: pageBytes, BlocksPerPage: 1})
+
+	for name, test := range map[string]struct {
+		ns          *paging.Namespace
+		firstStored int
+		parts       paging.PartSet
+		want        int64 // blocks
+	}{
+		"one of two ranks": {twoRanks, 0, paging.PartsOf(0), 10},
+		"behind a gap":     {twoRanks, 1, paging.PartsOf(0), 0},
+		"no window":        {windowed, 0, windowed.Layout.AllParts().Minus(windowed.Layout.TrailingParts()), 0},
+	} {
+		e := engineCalls{openCache(t, test.ns, 16*mib, tier.Config{}), promptHashes(1, 10)}
+		e.put(e.hashes[test.firstStored:], test.firstStored, test.parts, tier.CommitOptions{})
+		e.lookup(tier.FetchRequest{})
+		if got := e.Traffic()[0].IncompleteTokens / int64(e.ns.Layout.BlockTokens); got != test.want {
+			t.Errorf("%s: %d blocks are incomplete, want %d", name, got, test.want)
+		}
+	}
+}

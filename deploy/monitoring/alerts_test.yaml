@@ -343,3 +343,25 @@ tests:
             exp_annotations:
               summary: "Disk /busy of a takes 5.8 drive writes per day."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierdiskwearhigh
+
+  # Healthy but unusual traffic, which the instances name.
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_cache_missed_tokens_total{job="kvtier", instance="aborts", tenant="t", reason="cancelled"}'
+        values: 0+50x90
+      - series: 'kvtier_cache_requested_tokens_total{job="kvtier", instance="aborts", tenant="t"}'
+        values: 0+100x90
+      - series: 'kvtier_cache_missed_tokens_total{job="kvtier", instance="decode", tenant="t", reason="timeout"}'
+        values: 0+1x90
+      - series: 'kvtier_cache_requested_tokens_total{job="kvtier", instance="decode", tenant="t"}'
+        values: 0+1x90
+      - series: 'kvtier_cache_transferred_tokens_total{job="kvtier", instance="decode", tenant="t"}'
+        values: 0+1000x90
+      - series: 'kvtier_cache_misconfigured{job="kvtier", instance="salts", tenant="t", cause="unstable_hashes"}'
+        values: 1x90
+      - series: 'kvtier_grant_requests_total{job="kvtier", instance="nearly-idle", tenant="t", result="salt_share"}'
+        values: 0+0.2x90
+    alert_rule_test:
+      - {alertname: KvtierStoredBlocksMiss, eval_time: 70m}
+      - {alertname: KvtierEngineMisconfigured, eval_time: 70m}
+      - {alertname: KvtierGrantsRefused, eval_time: 70m}

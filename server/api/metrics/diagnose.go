@@ -58,28 +58,34 @@ const (
 )
 
 // storedMissAdvice gives the cause and the advice for each group of reasons for which a stored
-// block can still miss.
+// block can still miss. ReasonCancelled is no fault, because clients abort requests. ReasonPartMissing is no evidence,
+// because it also covers the blocks behind an eviction, and forks that have no window or state.
 var storedMissAdvice = []struct {
 	cause   kvtierv1.Cause
 	reasons []paging.Reason
 	advice  string
 }{
-	{kvtierv1.Cause_CAUSE_FETCH_TIMEOUT, []paging.Reason{paging.ReasonTimeout, paging.ReasonCancelled},
+	{kvtierv1.Cause_CAUSE_FETCH_TIMEOUT, []paging.Reason{paging.ReasonTimeout},
 		"were not loaded in time; raise the engine's fetch_timeout, or check the disks and the network"},
 	{kvtierv1.Cause_CAUSE_TOO_SLOW, []paging.Reason{paging.ReasonTooSlow},
 		"would load too slowly; raise the engine's fetch_timeout, check its prefill_rate, or add disks"},
 	{kvtierv1.Cause_CAUSE_NO_SPACE, []paging.Reason{paging.ReasonNoSpace, paging.ReasonOverQuota},
 		"found no room in memory; raise the tenant's quota or the tier's size, or release leases and pins"},
-	{kvtierv1.Cause_CAUSE_MISSING_PARTS, []paging.Reason{paging.ReasonPartMissing},
-		"lack some parts or an earlier block; check that every rank stores its pages"},
 }
+
+// isSignificant reports whether part would be more than a poor hit rate.
+func isSignificant(part, whole int64) bool { return float64(part) > poorHitRate*float64(whole) }
 
 // diagnose returns the most likely cause of a model's lack of hits, or zero values if there is none
 // or it is too early to tell. It checks direct evidence, such as refused writes, before indirect
 // evidence, such as a lack of reads.
 func diagnose(e *tier.Traffic) (cause kvtierv1.Cause, advice string) {
-	hits, requested := e.Hits(), e.Requested()
-	lowHitRate := float64(hits) <= poorHitRate*float64(requested)
+	// A handover saves no prefill, but a node that delivers handovers does what its engines need.
+	delivered, requested := e.Hits()+e.TransferredTokens, e.Requested()+e.TransferredTokens
+	lowHitRate := !isSignificant(delivered, requested)
+	isMainLoss := func(missed int64) bool {
+		return e.Reads >= minCalls && missed > 4*delivered && isSignificant(missed, requested)
+	}
 
 	// Check whether most writes are refused.
 	switch {
@@ -99,48 +105,59 @@ func diagnose(e *tier.Traffic) (cause kvtierv1.Cause, advice string) {
 		for _, reason := range group.reasons {
 			missed += e.MissedTokens[reason]
 		}
-		farExceedsHits := missed > 4*hits
-		isSignificant := float64(missed) > poorHitRate*float64(requested)
-		if e.Reads >= minCalls && farExceedsHits && isSignificant {
+		if isMainLoss(missed) {
 			return group.cause, fmt.Sprintf("%d of %d requested tokens were stored but %s",
 				missed, requested, group.advice)
 		}
 	}
 
+	// Unique prompts have a low hit rate too. An aborted save or a few salted prompts among them are not its cause,
+	// and neither is an engine that does not store them.
+	dropsManyBlocks := e.IncompleteBlocks >= minCalls && 4*e.IncompleteBlocks > e.MissedBlocks
+	rehashesManyPrompts := e.RehashedPrompts >= minRehashedPrompts && 4*e.RehashedPrompts > e.MissedPrompts
+	storingWouldHelp := e.Reads >= 2*minCalls && isSignificant(e.RepeatedMisses, e.MissedPrompts)
+
 	// The remaining causes are errors in the configuration of the engines, or a lack of reuse.
 	switch {
-	case lowHitRate && e.IncompleteBlocks >= minCalls:
+	case isMainLoss(e.IncompleteTokens):
+		return kvtierv1.Cause_CAUSE_MISSING_PARTS, fmt.Sprintf(
+			"%d of %d requested tokens were stored but lack some parts; "+
+				"check that every rank stores its pages", e.IncompleteTokens, requested)
+
+	case lowHitRate && dropsManyBlocks:
 		return kvtierv1.Cause_CAUSE_MISSING_PARTS, fmt.Sprintf(
 			"%d blocks were dropped because some parts never arrived; "+
 				"check that every rank stores its pages", e.IncompleteBlocks)
 
-	case lowHitRate && e.RehashedPrompts >= minRehashedPrompts:
+	case lowHitRate && rehashesManyPrompts:
 		return kvtierv1.Cause_CAUSE_UNSTABLE_HASHES, fmt.Sprintf(
-			"%s were stored again with the same KV data but other block hashes; "+
+			"%s were stored again with the same KV data but other block hashes. "+
+				"That is normal if callers with different salts begin their prompts alike; otherwise, "+
 				"give all engines the same PYTHONHASHSEED and hash algorithm, and do not vary cache_salt per request",
 			units.Count(int(e.RehashedPrompts), "prompt"))
 
-	case lowHitRate && e.Reads >= 2*minCalls && requested > 0 && e.WrittenBytes == 0:
+	case lowHitRate && storingWouldHelp && e.WrittenBytes == 0:
 		return kvtierv1.Cause_CAUSE_NEVER_STORES, fmt.Sprintf(
-			"its engines asked for %d tokens but stored nothing; "+
-				"check their logs, and that kv_role is not kv_consumer unless other engines store these prompts",
-			requested)
+			"its engines asked for %d tokens but stored nothing, although %d prompts missed a block again; "+
+				"unless requests forbid storing, check their logs, "+
+				"and that kv_role is not kv_consumer unless other engines store these prompts",
+			requested, e.RepeatedMisses)
 
 	case e.Reads == 0 && e.Writes >= 2*minCalls:
 		return kvtierv1.Cause_CAUSE_NEVER_READS, fmt.Sprintf(
-			"its engines stored %v but looked nothing up; check that prefix caching "+
-				"is on, and that kv_role is not kv_producer unless other nodes read these pages",
+			"its engines stored %v but looked nothing up. That is normal if they only decode or fill the cache, "+
+				"or if prompts are shorter than a block; otherwise, check that prefix caching is on",
 			units.Size(e.WrittenBytes))
 
-	case e.Reads >= minCallsNoReuse && requested > 0 && 100*hits <= requested: // at most 1% hit
-		if e.EvictedTokens > hits {
+	case e.Reads >= minCallsNoReuse && requested > 0 && 100*delivered <= requested: // at most 1% hit
+		if isSignificant(e.EvictedTokens, requested) {
 			return kvtierv1.Cause_CAUSE_NO_REUSE, fmt.Sprintf(
 				"%d of %d tokens hit, and %d missed because this node had evicted them; see kvtier capacity",
-				hits, requested, e.EvictedTokens)
+				e.Hits(), e.Requested(), e.EvictedTokens)
 		}
 		return kvtierv1.Cause_CAUSE_NO_REUSE, fmt.Sprintf(
 			"%d of %d tokens hit, and the node has seen no cause. That is normal for a cold cache or unique prompts; "+
-				"otherwise, see kvtier explain", hits, requested)
+				"otherwise, see kvtier explain", e.Hits(), e.Requested())
 	}
 	return kvtierv1.Cause_CAUSE_UNSPECIFIED, ""
 }

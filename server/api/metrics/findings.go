@@ -111,7 +111,11 @@ func (m *Monitor) Findings(remote ...*kvtierv1.EngineNamespaces) []Finding {
 	before, now := m.history.windowStart(), m.sampleTraffic(time.Now())
 	findings := unusedFindings(m.Attachments.List(), now)
 	for key, total := range now.models {
-		if cause, advice := diagnose(new(total.Since(new(before.models[key])))); advice != "" {
+		cause, advice := diagnose(new(total.Since(new(before.models[key]))))
+
+		// During long replies, engines that do look prompts up may only write for a whole window.
+		isRefuted := cause == kvtierv1.Cause_CAUSE_NEVER_READS && total.Reads > 0
+		if advice != "" && !isRefuted {
 			findings = append(findings, Finding{key.tenant, key.model, cause, advice})
 		}
 	}

@@ -82,7 +82,7 @@ groups:
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercorruptpages
 
       - alert: KvtierEngineMisconfigured
-        expr: max by (job, tenant, model, cause) (kvtier_cache_misconfigured{cause!~"no_reuse|unused|never_reads|layout_mismatch"}) > 0
+        expr: max by (job, tenant, model, cause) (kvtier_cache_misconfigured{cause!~"no_reuse|unused|never_reads|layout_mismatch|unstable_hashes"}) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -119,6 +119,7 @@ groups:
         expr: |-
           sum by (job, instance, tenant) (rate(kvtier_grant_requests_total{result!~"granted|draining"}[10m]))
             > 0.2 * sum by (job, instance, tenant) (rate(kvtier_grant_requests_total{result!="draining"}[10m]))
+            and sum by (job, instance, tenant) (increase(kvtier_grant_requests_total{result!="draining"}[10m])) >= 10
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -135,10 +136,13 @@ groups:
           summary: "{{ $labels.instance }} is gone with {{ $value }} granted tokens of tenant {{ $labels.tenant }}."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsunavailable
 
+      # On a decode node, only failures count as requested. A node of 0.4 has no series of transferred tokens.
       - alert: KvtierStoredBlocksMiss
         expr: |-
-          sum by (job, instance) (rate(kvtier_cache_missed_tokens_total{reason!~"not_found|in_flight|part_missing"}[5m]))
-            > 0.1 * sum by (job, instance) (rate(kvtier_cache_requested_tokens_total[5m]))
+          sum by (job, instance) (rate(kvtier_cache_missed_tokens_total{reason!~"not_found|in_flight|part_missing|cancelled|attachment_ended"}[5m]))
+            > 0.1 * sum by (job, instance) (
+              rate(kvtier_cache_requested_tokens_total[5m]) + rate(kvtier_cache_transferred_tokens_total[5m])
+                or rate(kvtier_cache_requested_tokens_total[5m]))
         for: 15m
         labels: {severity: warning}
         annotations:

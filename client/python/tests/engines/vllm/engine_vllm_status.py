@@ -207,3 +207,24 @@ def test_load_in_place_of_another_connectors_transfer_is_no_hit(rig: Rig, nodes:
     engine.store(text(257))
     assert engine.hits(engine.send(text(257), params={"do_remote_prefill": True, "remote_engine_id": "p"})) == [256]
     assert (engine.metric("hit_tokens"), engine.metric("transferred_tokens")) == (0, 256)
+
+
+@pytest.mark.parametrize("model", ["gemma", "qwen"])
+def test_forks_are_not_blamed_on_a_rank(rig: Rig, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, model: str) -> None:
+    # Only a lookup that reaches the node, as when a peer may have a block, misses with the reason part_missing.
+    monkeypatch.setattr("kvtier.Client.peek", lambda *_, **__: None)
+    node = nodes(ram="256MiB")
+    engine = rig.start(node, model, **LONG)
+    for i in range(10):
+        document = text(1000, i)
+        assert hit(engine, document) == hit(engine, document[:400] + text(50, "fork")) == 0
+    assert "warning" not in answers(node, engine)
+
+
+@pytest.mark.parametrize("distinct_prompts", [4, 40])
+def test_storing_nothing_is_a_fault_only_if_prompts_repeat(rig: Rig, nodes: Nodes, distinct_prompts: int) -> None:
+    node = nodes()
+    engine = rig.start(node, settings={"role": "kv_consumer"})
+    for i in range(40):
+        hit(engine, text(100, i % distinct_prompts))
+    assert ("stored nothing" in answers(node, engine)) == (distinct_prompts < 40)
