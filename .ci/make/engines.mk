@@ -94,6 +94,7 @@ vllm-version-in = $1/bin/python -c 'import importlib.metadata as m; print(m.vers
 test-engine-pinned: build $(CUDA_STUB) $(PINNED)/ready ## Test the vLLM adapters with the newest supported release
 	$(call test-wheel-in,$(PINNED))
 	$(call wheel-pytest,$(PINNED)) client/python/tests/engines/vllm/engine_vllm_hybrid_model.py
+	$(call wheel-pytest,$(PINNED)) client/python/tests/engines/vllm/engine_vllm_rust.py
 
 test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest release, if it is not the pinned one
 	$(call install-vllm,$(LATEST),--upgrade-package vllm vllm)

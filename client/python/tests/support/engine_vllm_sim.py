@@ -616,3 +616,17 @@ class SimulatedEngine:
     def close(self) -> None:
         self.core.model_executor.shutdown()
         self.scheduler.shutdown()
+
+
+class ServerExecutor(_SimulatedExecutor):
+    """Lets a real `vllm serve` run over one simulated worker, as its --distributed-executor-backend."""
+
+    supported_tasks = ("generate",)
+
+    def __init__(self, config: Any) -> None:
+        self._tokens: dict[str, Sequence[int]] = {}
+        super().__init__(config, [SimulatedWorker(config, 0, (Layer(),) * 3, "HNC")], self._tokens.__getitem__)
+
+    def execute_model(self, step: Any, non_block: bool = False) -> Any:
+        self._tokens.update({new.req_id: new.prompt_token_ids for new in step.scheduled_new_reqs})
+        return super().execute_model(step, non_block)

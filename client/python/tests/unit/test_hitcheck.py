@@ -18,6 +18,7 @@ import pytest
 
 from kvtier import check
 from kvtier._hitcheck.compare import Answer, Verdict, check_hits
+from kvtier._hitcheck.servers import Endpoint
 
 
 @dataclass
@@ -90,6 +91,13 @@ def test_unreachable_engine_is_inconclusive(url: str, capsys: pytest.CaptureFixt
         closed.bind(("127.0.0.1", 0))
         assert check.main(["--engine", url.replace("PORT", str(closed.getsockname()[1]))]) == Verdict.INCONCLUSIVE
     assert capsys.readouterr().out.startswith("inconclusive: cannot call")
+
+
+def test_rust_frontend_is_recognized(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    replies = {"/v1/models": '{"data": [{"id": "m", "owned_by": "vllm-frontend-rs"}]}'}
+    monkeypatch.setattr(Endpoint, "call", lambda _, path: replies[path])
+    assert check.main(["--engine", "127.0.0.1:1", "--yes"]) == Verdict.INCONCLUSIVE
+    assert "VLLM_USE_RUST_FRONTEND=0" in capsys.readouterr().out
 
 
 @pytest.fixture

@@ -132,6 +132,11 @@ def connect(endpoint: Endpoint) -> list[Engine]:
     model = json.loads(endpoint.call("/v1/models"))["data"][0]
     if model.get("owned_by") == "vllm":
         return _connect_vllm(endpoint, model)
+    if model.get("owned_by") == "vllm-frontend-rs":
+        raise InconclusiveError(
+            "cannot prove a hit from kvtier, because vLLM's Rust frontend exports none of its counters: check the same "
+            "engine with the Python frontend, by restarting it with VLLM_USE_RUST_FRONTEND=0"
+        )
     if model.get("owned_by") == "sglang":
         return _connect_sglang(endpoint, model)
     raise InconclusiveError(f"{endpoint.url} is neither vLLM nor SGLang: give an engine's URL, and not a router's")
