@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -128,5 +129,66 @@ func TestUnknownCandidatesGetOneVotePerTerm(t *testing.T) {
 				t.Errorf("candidate %d: got vote %v and error %v, want %v", i, response.Granted, err, test.want)
 			}
 		}
+	})
+}
+
+// A promotion reaches nobody. The next leader can reach only the spare, and is then lost.
+func TestElectionAfterALeaderThatReachedOnlyTheSpare(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc, first, spare := newClusterWithSpare(t)
+		a, b := nodeAfter(first), nodeAfter(nodeAfter(first))
+		elected := make(chan ids.NodeID, 1)
+		var once sync.Once
+		for _, id := range []ids.NodeID{a, b} {
+			cutOffWinner := func(o *raft.Observation) bool {
+				if state, ok := o.Data.(raft.RaftState); ok && state == raft.Leader {
+					once.Do(func() {
+						tc.setLinkDown(a, b, true)
+						elected <- id
+					})
+				}
+				return false
+			}
+			tc.node(id).current.Load().raft.RegisterObserver(raft.NewObserver(nil, false, cutOffWinner))
+		}
+		cutOffFirst := func(down bool) {
+			for _, id := range []ids.NodeID{a, b, spare} {
+				tc.setLinkDown(first, id, down)
+			}
+		}
+
+		cutOffFirst(true)
+		d := tc.node(first)
+		if err := d.applyChange(d.current.Load(), tc.configChange(topology.Promote, spare), 0); err == nil {
+			t.Fatal("the promotion was committed")
+		}
+		second := <-elected
+		time.Sleep(50 * time.Millisecond)
+		tc.kill(t, second)
+		cutOffFirst(false)
+		tc.propose(t, first, tickCommand(false), time.Minute)
+	})
+}
+
+// A voter has lost its disk, and its replacement dies as it is promoted. The other two never fail.
+func TestQuorumSurvivesAReplacementThatDiesAtItsPromotion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
+		wiped := nodeAfter(leader)
+		tc.kill(t, wiped)
+		tc.nodes[wiped].disk = newTestDisk()
+		tc.nodes[wiped].disk.writeDelay = 5 * time.Millisecond
+		tc.start(t, wiped, joinExisting)
+
+		replacement := tc.node(wiped).current.Load().id.raftID()
+		for !slices.Contains(tc.node(leader).current.Load().transport.voters(), replacement) {
+			time.Sleep(time.Millisecond)
+		}
+		tc.kill(t, wiped)
+		tc.propose(t, leader, tickCommand(false), time.Minute)
 	})
 }

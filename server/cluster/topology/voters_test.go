@@ -25,6 +25,7 @@ import (
 //	absent-from-gossip  only Raft reaches the node
 //	left                the node has announced its departure
 //	drained             the node is about to be stopped
+//	never-votes         the node has never-vote set
 //	no-record           the directory has no record of the node
 //	superseded          the node lost this replica's state, and now runs a new replica
 func TestVoters(t *testing.T) {
@@ -52,6 +53,8 @@ func TestVoters(t *testing.T) {
 					replica.Instance = 1
 					replica.Superseded = true
 					replica.CaughtUp = false
+				case "never-votes":
+					replica.NeverVotes = true
 				case "no-record":
 					replica.Unknown = true
 				case "left":
