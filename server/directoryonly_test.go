@@ -3,14 +3,26 @@ package server_test
 import (
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/config"
 )
+
+// awaitHealthyButForVoters is awaitHealthy for a cluster with too few dedicated voters.
+func awaitHealthyButForVoters(t *testing.T, operator *admin.Client, nodes int) {
+	t.Helper()
+	testutil.Eventually(t, "all nodes are ready, and health asks only for more voters", func() bool {
+		health, err := operator.Health(t.Context())
+		hasOneProblem := err == nil && int(health.ReadyNodes) == nodes && len(health.Problems) == 1
+		return hasOneProblem && strings.Contains(health.Problems[0], "add a voter")
+	})
+}
 
 // The simulation's check of roles and its scenario scale-to-zero cover the rest.
 func TestDirectoryOnlyNodeTakesNoEngineOrSession(t *testing.T) {
@@ -20,7 +32,10 @@ func TestDirectoryOnlyNodeTakesNoEngineOrSession(t *testing.T) {
 	voter := startNode(t, cfg)
 	gpu := startNeverVotingNode(t, "gpu", voter.PeerAddr())
 	operator := voter.adminClient(t)
-	awaitHealthy(t, operator, 2)
+	awaitHealthyButForVoters(t, operator, 2)
+	if got := voter.Metrics().Cluster.MinVoters; got != 3 {
+		t.Errorf("the metrics ask for %d voters, want 3", got)
+	}
 
 	engineConfig := withLongTimeouts(client.Config{Socket: voter.Socket()})
 	if _, err := client.Open(t.Context(), engineConfig); !errors.Is(err, paging.ErrIncompatible) {

@@ -64,8 +64,8 @@ func TestRecordTraceOfACluster(t *testing.T) {
 	for _, name := range []string{"a", "b", "stopped"} {
 		nodes = append(nodes, startNeverVotingNode(t, name, voter.PeerAddr()))
 	}
-	awaitHealthy(t, voter.adminClient(t), 4)
-	awaitHealthy(t, nodes[0].adminClient(t), 4)
+	awaitHealthyButForVoters(t, voter.adminClient(t), 4)
+	awaitHealthyButForVoters(t, nodes[0].adminClient(t), 4)
 	if err := nodes[2].Stop(); err != nil {
 		t.Fatal(err)
 	}

@@ -90,6 +90,25 @@ tests:
               summary: "kvtier loses quorum if one more voter fails."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernofailuretolerance
 
+  # A single voter is a fault only in a cluster with dedicated voters.
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_directory_failure_tolerance{job="kvtier", instance="a"}'
+        values: 0x90
+      - series: 'kvtier_directory_voters{job="kvtier", instance="a"}'
+        values: 1x90
+      - series: 'kvtier_directory_min_voters{job="kvtier", instance="a"}'
+        values: 1x29 3x60
+    alert_rule_test:
+      - {alertname: KvtierNoFailureTolerance, eval_time: 29m}
+      - alertname: KvtierNoFailureTolerance
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvtier}
+            exp_annotations:
+              summary: "kvtier loses quorum if one more voter fails."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernofailuretolerance
+
   - interval: 1m
     input_series:
       - series: 'kvtier_disk_ready{job="kvtier", instance="a", disk="/d"}'

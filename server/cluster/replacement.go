@@ -189,9 +189,12 @@ func (n *Node) PendingVoterChange(voters directory.VoterHealth) (change string) 
 		}
 	})
 
-	// An even number of voters means that a change is halfway done.
+	// An even number of voters means that a change is halfway done, unless two dedicated voters are waiting for
+	// the operator to add a third.
+	awaitsNewNode := max(voters.Total(), running) < n.Directory().MinVoters()
+	isHalfway := voters.Total()%2 == 0 && !awaitsNewNode
 	wantVoters := topology.ExpectedVoters(running, undrained)
-	if change == "" && (len(voters.Healthy) < wantVoters || voters.Total()%2 == 0) {
+	if change == "" && (len(voters.Healthy) < wantVoters || isHalfway) {
 		change = fmt.Sprintf("the voters are changing: %d of %d are healthy, and the target is %d",
 			len(voters.Healthy), voters.Total(), wantVoters)
 	}

@@ -143,6 +143,12 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 	if change := node.PendingVoterChange(voters); change != "" && len(voters.Unhealthy) == 0 {
 		out.Problems = append(out.Problems, change)
 	}
+	// Adding a voter needs a quorum, so do not advise it without one.
+	if minVoters := dir.MinVoters(); len(voters.Healthy) < minVoters && out.GetQuorum() {
+		out.Problems = append(out.Problems, fmt.Sprintf("a cluster with dedicated voters needs %d working voters, but "+
+			"has %d; stop none of them, and start the missing ones or add a voter with directory-only",
+			minVoters, len(voters.Healthy)))
+	}
 	addNodeHealth(out, nodes)
 	out.Problems = append(out.Problems, leaderStoreProblems(nodes)...)
 	out.Problems = append(out.Problems, clockProblems(nodes)...)

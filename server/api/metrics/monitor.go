@@ -113,6 +113,7 @@ type ClusterSnapshot struct {
 	NodesSeen        int   // live nodes, including this one
 	NodesDown        int   // in the directory and expected to run, but not live
 	FailureTolerance int   // further voters that may fail; negative once the quorum is lost
+	MinVoters        int   // see directory.Directory.MinVoters
 	Conflicts        int64 // gossip address conflicts
 	GossipRefused    int64
 	IsLeader         bool  // this node is the Raft leader
@@ -167,6 +168,7 @@ func (m *Monitor) clusterSnapshot() *ClusterSnapshot {
 	clusterNode := m.Cluster.Node()
 	snapshot := &ClusterSnapshot{
 		Directory:       clusterNode.Directory().Status(),
+		MinVoters:       clusterNode.Directory().MinVoters(),
 		Claims:          clusterNode.ClaimMetrics(),
 		Transport:       clusterNode.PageTransport().Metrics(),
 		Mux:             clusterNode.Mux().Metrics(),

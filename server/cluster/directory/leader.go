@@ -241,6 +241,7 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 			follower.Unknown = !known || abandoned
 			follower.Drained = follower.Drained || rec.Drained()
 			follower.SafeToStop = follower.SafeToStop || rec.Drained()
+			follower.Dedicated = rec.DirectoryOnly() && !rec.Removed
 			follower.NeverVotes = rec.NeverVotes || neverVotes[follower.ID]
 			follower.Stopping = rec.StopPhase != dirstate.NotStopping
 			follower.Released = rec.StopPhase == dirstate.StopReleased
@@ -410,7 +411,7 @@ func (v *retiringVoters) markRetired(replicas []topology.Replica, self ids.NodeI
 		switch {
 		case time.Since(entry.requestedAt) >= retireTTL:
 			delete(v.nodes, id)
-		case (i < 0 || replicas[i].Drained) && topology.CanStopDrained(replicas, self):
+		case (i < 0 || replicas[i].Drained) && topology.CanStop(id, replicas, self):
 			entry.safeAt = time.Now()
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // Barrier waits until the local replica has applied everything that was committed before the call.
@@ -57,6 +58,16 @@ func (v VoterHealth) Total() int { return len(v.Healthy) + len(v.Unhealthy) }
 // Tolerance returns how many more voters can fail without a loss of quorum. It is negative if the
 // quorum is lost.
 func (v VoterHealth) Tolerance() int { return len(v.Healthy) - (v.Total()/2 + 1) }
+
+// MinVoters returns the number of voters below which the operator must add one.
+func (d *Directory) MinVoters() int {
+	var nodes []dirstate.Node
+	d.Read(func(s *dirstate.State) { nodes = s.Nodes() })
+	if slices.ContainsFunc(nodes, func(n dirstate.Node) bool { return n.DirectoryOnly() }) {
+		return topology.MinDedicatedVoters
+	}
+	return 1
+}
 
 // CheckVoters asks every voter for its status, because gossip would take seconds to notice a
 // failure.

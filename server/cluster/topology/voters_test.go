@@ -25,6 +25,7 @@ import (
 //	absent-from-gossip  only Raft reaches the node
 //	left                the node has announced its departure
 //	drained             the node is about to be stopped
+//	dedicated           the node has directory-only set
 //	never-votes         the node has never-vote set
 //	no-record           the directory has no record of the node
 //	superseded          the node lost this replica's state, and now runs a new replica
@@ -55,6 +56,8 @@ func TestVoters(t *testing.T) {
 					replica.CaughtUp = false
 				case "never-votes":
 					replica.NeverVotes = true
+				case "dedicated":
+					replica.Dedicated = true
 				case "no-record":
 					replica.Unknown = true
 				case "left":
@@ -280,6 +283,51 @@ func TestVotesMoveToEligibleNodes(t *testing.T) {
 		total, staying := len(voters()), len(slices.DeleteFunc(voters(), Replica.declinesVote))
 		if total%2 == 0 || (!hasDrains && (total != want || staying != min(want, successors))) {
 			t.Fatalf("%+v becomes %s", initial, describeReplicas(replicas))
+		}
+	}
+}
+
+// Whatever happens to the nodes, three dedicated voters stay three. While fewer work, none of them is safe to stop.
+func TestDedicatedVotersNeverShrink(t *testing.T) {
+	rng := rand.New(rand.NewPCG(7, 8))
+	for range 20_000 {
+		var replicas []Replica
+		var members []Member
+		for i := range 3 + rng.IntN(3) {
+			r := Replica{ID: ids.NodeID{byte(i + 1)}, Voter: i < 3, CaughtUp: true, Dedicated: true}
+			r.Drained, r.Stopping = rng.IntN(3) == 0, rng.IntN(8) == 0
+			r.SafeToStop = i > 0 && r.Drained && rng.IntN(2) == 0
+			if i > 0 && rng.IntN(3) == 0 {
+				r.CaughtUp, r.BehindFor = false, []time.Duration{time.Second, time.Minute}[rng.IntN(2)]
+				r.Superseded, r.Unknown = rng.IntN(3) == 0, rng.IntN(3) == 0
+			}
+			replicas, members = append(replicas, r), append(members, Member{ID: r.ID, Seen: r.CaughtUp})
+		}
+		gpu := Replica{ID: ids.NodeID{9}, NeverVotes: true, CaughtUp: true, Drained: true}
+		replicas, members = append(replicas, gpu), append(members, Member{ID: gpu.ID, Seen: true})
+
+		initial, leader := replicas, ids.NodeID{1}
+		for step, change := range changesOf(replicas, members, leader) {
+			if step > 40 {
+				t.Fatalf("the changes do not terminate: %+v", initial)
+			}
+			if change.Kind == TransferLeadership {
+				leader = change.Node
+			}
+			replicas = applyChange(replicas, change)
+		}
+
+		voters := slices.DeleteFunc(slices.Clone(replicas), func(r Replica) bool { return !r.Voter })
+		if len(voters) < MinDedicatedVoters {
+			t.Fatalf("%+v becomes %s", initial, describeReplicas(replicas))
+		}
+		working := slices.DeleteFunc(voters, func(r Replica) bool { return !r.CaughtUp })
+		isSafeToStop := func(r Replica) bool { return r.Drained && CanStop(r.ID, replicas, leader) }
+		if len(working) < MinDedicatedVoters && slices.ContainsFunc(working, isSafeToStop) {
+			t.Fatalf("a voter is safe to stop: %+v", replicas)
+		}
+		if !isSafeToStop(gpu) {
+			t.Fatalf("the never-voting node is not safe to stop: %+v", replicas)
 		}
 	}
 }

@@ -194,7 +194,10 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 
 		waited, isBeforeDeadline := time.Since(d.retireStart), d.stepTimeout(p) > time.Second
 		hasTime := waited < minRetireTime || (waited < retireVoterTimeout && isBeforeDeadline)
-		needsVote := !retired && !d.blockingCount.allAreLeaving
+
+		// A cluster that is shutting down needs no quorum afterwards. Dedicated voters outlive their pool, though.
+		isClusterEnding := d.blockingCount.allAreLeaving && d.r.directory().MinVoters() == 1
+		needsVote := !retired && !isClusterEnding
 		switch {
 		case needsVote && hasTime:
 			return // retry on the next iteration

@@ -43,7 +43,9 @@ groups:
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernoleader
 
       - alert: KvtierNoFailureTolerance
-        expr: max by (job) (kvtier_directory_failure_tolerance) < 1 and max by (job) (kvtier_directory_voters) >= 3
+        expr: >-
+          max by (job) (kvtier_directory_failure_tolerance) < 1
+          and (max by (job) (kvtier_directory_voters) >= 3 or max by (job) (kvtier_directory_min_voters) >= 3)
         for: 10m
         labels: {severity: critical}
         annotations:
