@@ -39,7 +39,7 @@ type readiness struct {
 
 // notReadyReason returns why a cluster member is not ready yet, or "". A standalone node is always ready.
 func (m *membership) notReadyReason() string {
-	if err := m.fence.check(); err != nil {
+	if err := m.checkServing(); err != nil {
 		return err.Error()
 	}
 	if m.ref == nil || m.readiness.ready.Load() {

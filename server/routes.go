@@ -39,7 +39,7 @@ type httpGuard struct {
 	authenticator auth.HTTPAuthenticator
 	denials       *auth.Denials
 	connections   *auth.FairLimiter // authenticated connections, per tenant
-	fence         *stopFence
+	checkServing  func() error
 }
 
 // register adds routes to h, each behind an authorization check. It does nothing if h is nil.
@@ -72,7 +72,7 @@ func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Rou
 		g.denials.Record(caller, socket.Source(), route.Pattern, route.Permission, err)
 		return ctx, err
 	}
-	if err := g.fence.check(); err != nil && route.Permission.ActsForTenant() {
+	if err := g.checkServing(); err != nil && route.Permission.ActsForTenant() {
 		return ctx, err
 	}
 

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
@@ -134,5 +135,22 @@ func TestFencedNodeServesNoPeer(t *testing.T) {
 	}
 	if got := fetchPrefix(t, reader.Client, reader.kept, hashes, onePart); got != 0 {
 		t.Errorf("the peer has read %d blocks", got)
+	}
+}
+
+// A replica may diverge, which fences its node in the same way, while engines are attached.
+func TestFencedNodeServesNoAttachedEngine(t *testing.T) {
+	t.Parallel()
+	node := startNamedNode(t, "a", "")
+	engine, hashes := node.connectTwoModelEngine(t), blockHashes(0, 4)
+	write(t, engine.Client, engine.kept, hashes)
+
+	if err := node.RaiseStopFence(); err != nil {
+		t.Fatal(err)
+	}
+	lease, err := engine.Fetch(t.Context(), client.FetchRequest{Namespace: engine.kept, Hashes: hashes})
+	if err == nil {
+		t.Errorf("the engine has fetched %d blocks", lease.UsableBlocks)
+		lease.ReleaseAsync()
 	}
 }

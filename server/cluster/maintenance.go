@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
@@ -147,10 +148,12 @@ func (n *Node) maintenanceLoop() {
 }
 
 // FollowCordon makes the tiers refuse grants if the replica shows this node as cordoned, and accept them otherwise.
+// A node whose replica has diverged refuses them too, because it would serve their pages to nobody.
 func (n *Node) FollowCordon() {
+	hasDiverged := errors.Is(n.Directory().Err(), directory.ErrDiverged)
 	n.Directory().Read(func(s *dirstate.State) {
 		isCordoned, _ := s.NodeCordoned(n.cfg.ID)
-		n.tier.Load().SetDraining(isCordoned)
+		n.tier.Load().SetDraining(isCordoned || hasDiverged)
 	})
 }
 

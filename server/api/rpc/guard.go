@@ -268,7 +268,12 @@ type guardedStream struct {
 
 // RecvMsg implements grpc.ServerStream.
 func (s *guardedStream) RecvMsg(m any) error {
-	return s.guard.receive(s.Context(), s.call, s.ServerStream.RecvMsg, m)
+	if err := s.guard.receive(s.Context(), s.call, s.ServerStream.RecvMsg, m); err != nil {
+		return err
+	}
+
+	// An engine's stream lasts as long as the engine, so the node may have stopped serving since it began.
+	return s.guard.checkServes(s.call)
 }
 
 // SendMsg implements grpc.ServerStream. See call.queueResponse for its errors.
@@ -284,9 +289,7 @@ func (s *guardedStream) SendMsg(m any) error {
 func (g *guard) run(ctx context.Context, c *call, handler func() error) (err error) {
 	timer := g.metrics.forMethod(c.method).start()
 	if err = c.start(ctx); err == nil {
-		if g.checkServing != nil && c.rule.permission.ActsForTenant() {
-			err = g.checkServing(c.rule.permission)
-		}
+		err = g.checkServes(c)
 		if err == nil {
 			err = handler()
 		}
@@ -294,6 +297,14 @@ func (g *guard) run(ctx context.Context, c *call, handler func() error) (err err
 	}
 	timer.end(err)
 	return kvstatus.Status(err)
+}
+
+// checkServes applies Config.CheckServing to the calls of engines and routers.
+func (g *guard) checkServes(c *call) error {
+	if g.checkServing == nil || !c.rule.permission.ActsForTenant() {
+		return nil
+	}
+	return g.checkServing(c.rule.permission)
 }
 
 // receive reads a request into m, and checks its IDs with scopeToTenant.

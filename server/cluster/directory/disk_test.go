@@ -18,6 +18,7 @@ import (
 type testDisk struct {
 	*raft.InmemStore
 	snapshots raft.SnapshotStore
+	dir       string // for the files beside the stores
 
 	mu                sync.Mutex
 	hang              chan struct{} // if set, writes block on it

@@ -23,6 +23,11 @@ func TestFrozenFormats(t *testing.T) {
 	gotID, err := parseReplicaID(id.raftID())
 	frozen.Decoded(t, id, gotID, err)
 
+	applied := entryID{index: 4, term: 5}
+	frozen.Bytes(t, "applied entry", applied.encode())
+	frozen.Decoded(t, applied, decodeEntryID(applied.encode()), nil)
+	frozen.Text(t, "names of the history", appliedKey+" "+divergenceFile)
+
 	// The libraries define most of these bytes, so an update of one can change them.
 	dir, when := t.TempDir(), time.Unix(1_700_000_000, 0).UTC()
 	stores, err := openStores(dir)

@@ -3,11 +3,14 @@ package directory
 import (
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"time"
 
 	"github.com/hashicorp/raft"
 	walfs "github.com/hashicorp/raft-wal/fs"
 
+	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -45,7 +48,16 @@ func Recover(dir string, node ids.NodeID, requester string) (*Recovery, error) {
 	if err != nil {
 		return nil, err
 	}
-	return recoverStores(stores, node, requester)
+	result, err := recoverStores(stores, node, requester)
+	if err != nil {
+		return nil, err
+	}
+
+	// This replica's history is the cluster's from now on.
+	if err := os.RemoveAll(filepath.Join(dir, divergenceFile)); err != nil {
+		return nil, err
+	}
+	return result, atomicfile.Sync(dir)
 }
 
 // recoverStores runs raft.RecoverCluster and closes the stores.
