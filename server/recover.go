@@ -8,11 +8,10 @@ import (
 	"path/filepath"
 	"syscall"
 
-	"github.com/google/uuid"
-
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/directory"
+	"github.com/kvtier/kvtier/server/cluster/discovery"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/objectstore"
 )
@@ -82,7 +81,7 @@ func RecoverCluster(opts RecoverOptions) (*Recovery, error) {
 		return nil, fmt.Errorf("nothing was changed: %w", err)
 	}
 
-	result.NewCluster = uuid.NewString()
+	result.NewCluster = discovery.SuccessorID(result.OldCluster)
 	err = objectstore.RecordRecovery(dir.Path(datadir.StoreEpochFile), result.OldCluster, result.NewCluster)
 	if err != nil {
 		return nil, fmt.Errorf("nothing was changed: %w", err)

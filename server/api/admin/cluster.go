@@ -109,6 +109,11 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		return &kvtierv1.GetHealthResponse{Nodes: 1, ReadyNodes: 1, Healthy: true}, nil
 	}
 
+	// The other problems would be those of the former cluster, and their remedies wrong.
+	if problem := s.Monitor.MissedRecovery(); problem != "" {
+		return &kvtierv1.GetHealthResponse{Nodes: 1, Problems: []string{problem}}, nil
+	}
+
 	// Poll the voters, query the nodes and test the quorum. A dead node can make each of these wait
 	// for its timeout, so they run concurrently.
 	timeout := max(healthTimeout, s.Locator.QueryTimeout)

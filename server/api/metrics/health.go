@@ -190,6 +190,11 @@ func (m *Monitor) certificateProblems() (out []string) {
 
 // clusterProblems reports problems with joining, the directory replica, its quorum, links and gossip.
 func (m *Monitor) clusterProblems() (out []string) {
+	// The other problems would be those of the former cluster, and their remedies wrong.
+	if problem := m.MissedRecovery(); problem != "" {
+		return []string{"cluster: " + problem}
+	}
+
 	// A wrong address comes first, because it causes most of the other problems.
 	for _, line := range m.Addresses.Lines() {
 		out = append(out, "network: "+line)

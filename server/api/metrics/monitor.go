@@ -60,6 +60,8 @@ type Monitor struct {
 
 	// RemovalProblem returns why remove-after-stop keeps the node from serving or has no effect, or nil.
 	RemovalProblem func() error
+	// MissedRecovery returns what to do if the cluster was recovered without this node, or "".
+	MissedRecovery func() string
 	ClusterVersion *release.Gate
 
 	// These are nil if the node does not have them.

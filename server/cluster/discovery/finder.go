@@ -154,15 +154,21 @@ func (s Survey) Seed() (Node, error) {
 			"run kvtier cluster init", units.Count(s.Size(), "node"))
 	}
 
-	first := s.Members[0]
+	// A server that was away during a recovery still belongs to the old cluster, which does not count.
+	seed := s.Members[0]
 	for _, n := range s.Members {
-		if n.Cluster != first.Cluster {
-			return Node{}, fmt.Errorf("the join addresses belong to different clusters (%s to %s, %s to %s); "+
-				"stop the nodes of one, or correct join: %w",
-				first.Address, first.Cluster, n.Address, n.Cluster, paging.ErrIncompatible)
+		if Supersedes(n.Cluster, seed.Cluster) {
+			seed = n
 		}
 	}
-	return first, nil
+	for _, n := range s.Members {
+		if n.Cluster != seed.Cluster && !Supersedes(seed.Cluster, n.Cluster) {
+			return Node{}, fmt.Errorf("the join addresses belong to different clusters (%s to %s, %s to %s); "+
+				"stop the nodes of one, or correct join: %w",
+				seed.Address, seed.Cluster, n.Address, n.Cluster, paging.ErrIncompatible)
+		}
+	}
+	return seed, nil
 }
 
 // describeErrors describes, in one line, the addresses that did not respond.
