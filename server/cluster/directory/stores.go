@@ -84,7 +84,36 @@ func openStoresOn(files types.VFS, dir string) (*Stores, error) {
 	if err != nil {
 		return nil, errors.Join(err, log.Close())
 	}
+	if err := discardReplacedLog(marked, snapshots); err != nil {
+		return nil, errors.Join(fmt.Errorf("directory log in %s: %w", dir, err), marked.Close())
+	}
 	return &Stores{Log: marked, Stable: log, Snapshots: snapshots, Close: marked.Close}, nil
+}
+
+// discardReplacedLog empties a log that does not lead to the latest snapshot. Raft does that itself after it has stored
+// the leader's snapshot, unless a crash or a failed write comes between. The log allows no gap, so it would then refuse
+// every further entry.
+func discardReplacedLog(log raft.LogStore, snapshots raft.SnapshotStore) error {
+	listed, listErr := snapshots.List()
+	first, firstErr := log.FirstIndex()
+	last, lastErr := log.LastIndex()
+	if err := errors.Join(listErr, firstErr, lastErr); err != nil {
+		return err
+	}
+	if len(listed) == 0 || last == 0 || first > listed[0].Index {
+		return nil
+	}
+
+	if snapshot := listed[0]; last >= snapshot.Index {
+		var entry raft.Log
+		if err := log.GetLog(snapshot.Index, &entry); err != nil {
+			return err
+		}
+		if entry.Term == snapshot.Term {
+			return nil
+		}
+	}
+	return log.DeleteRange(first, last)
 }
 
 // openWAL opens raft-wal with this package's segment files and manifest.

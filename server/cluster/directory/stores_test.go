@@ -38,6 +38,45 @@ func TestStoresCanBeReopened(t *testing.T) {
 	}
 }
 
+// A replica crashes after it has stored the leader's snapshot, and before it has deleted its own log.
+func TestLogContinuesAfterAnInterruptedSnapshotInstall(t *testing.T) {
+	for name, test := range map[string]struct {
+		snapshot entryID
+		next     uint64 // the index at which the log must continue
+	}{
+		"after the log":   {entryID{9, 1}, 10},
+		"of another term": {entryID{2, 2}, 3},
+		"of the same log": {entryID{2, 1}, 4},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			st, err := openStores(dir)
+			if err != nil {
+				t.Fatal(err)
+			}
+			sink, err := st.Snapshots.Create(1, test.snapshot.index, test.snapshot.term, raft.Configuration{}, 0, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			entries := []*raft.Log{{Index: 1, Term: 1}, {Index: 2, Term: 1}, {Index: 3, Term: 1}}
+			if err := errors.Join(st.Log.StoreLogs(entries), sink.Close(), st.Close()); err != nil {
+				t.Fatal(err)
+			}
+
+			if st, err = openStores(dir); err != nil {
+				t.Fatal(err)
+			}
+			defer st.Close()
+			if last, _, err := lastPosition(st); err != nil || last+1 != test.next {
+				t.Errorf("the replica ends at %d, %v; want %d", last, err, test.next-1)
+			}
+			if err := st.Log.StoreLog(&raft.Log{Index: test.next, Term: 2}); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+}
+
 // A log whose tail was replaced by a new leader is readable after a restart.
 func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 	dir := t.TempDir()
