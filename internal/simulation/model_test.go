@@ -167,11 +167,19 @@ type session struct {
 
 	// owners has each machine that has considered itself the owner since then.
 	owners map[*machine]bool
-	// lackedBackup says that an owner has since had no backup node, which the cluster reports to its operator.
-	lackedBackup bool
+	// copies is from the latest record that has all acknowledged hashes; nil until a replica shows one.
+	copies *hashCopies
 	// metPurge says that it has grown during a purge. The backup's old pages may then have counted as a copy.
 	metPurge bool
 }
+
+// hashCopies is what one version of a session's record says about its hashes.
+type hashCopies struct {
+	epoch, sequence uint64
+	owner, backup   *machine // backup is nil if there is none, which the cluster reports to its operator
+}
+
+func (c hashCopies) String() string { return fmt.Sprint("owner ", c.owner, " and backup ", c.backup) }
 
 func newSession(ns *namespace) *session {
 	q := ns.newPrompt(0)
