@@ -102,6 +102,8 @@ func (s *Service) Append(
 		// The record names the backup only if that node has received the whole chain.
 		state.stageAppend(completeBackupID(state))
 		if err := s.hashes.commitPendingLocked(ctx, fullName, state); err != nil {
+			// The append may still commit, so the next open must give the whole chain the session's priority again.
+			state.gatheredPriority.Store(0)
 			return nil, err
 		}
 
