@@ -191,7 +191,11 @@ func (n *scriptedNode) execute(c *scriptCommand) {
 		}
 	case "prefetch":
 		_, err = n.Prefetch(tier.PrefetchRequest{
-			Namespace: n.nsID, Hashes: blocks, Target: kind, Engine: read.Engine, Deadline: time.Now().Add(5 * time.Second),
+			Namespace: n.nsID,
+			Hashes:    blocks,
+			Target:    kind,
+			Engine:    read.Engine,
+			Deadline:  time.Now().Add(5 * time.Second),
 		})
 	case "retain":
 		n.retain(blocks, paging.Retention{
@@ -232,7 +236,12 @@ func (n *scriptedNode) execute(c *scriptCommand) {
 		n.evict(kind, option(t, d, "count", 1<<20))
 	case "metrics":
 		order := n.Metrics().Orders[tier.TierLabel{Tier: kind, Label: n.ns.Tenant}]
-		n.printf("%s, %d spare pages, a share of %d", order.Mode, order.SpareBytes/(4*kib), order.SpareLimitBytes/(4*kib))
+		n.printf(
+			"%s, %d spare pages, a share of %d",
+			order.Mode,
+			order.SpareBytes/(4*kib),
+			order.SpareLimitBytes/(4*kib),
+		)
 	case "inspect":
 		var pages []tier.PageInfo
 		_, pages, err = n.Block(t.Context(), paging.BlockID{Namespace: n.nsID, Hash: blocks[0]}, false /* verify */)

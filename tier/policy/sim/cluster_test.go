@@ -179,7 +179,9 @@ func toolLoops() Trace {
 				}
 				chains[i] = chain
 				tr.Requests = append(tr.Requests, Request{
-					Blocks: chain, InputTokens: int64(len(chain)) * 16, Details: &Details{Sizes: Sizes{Attention: 1, State: 3}},
+					Blocks:      chain,
+					InputTokens: int64(len(chain)) * 16,
+					Details:     &Details{Sizes: Sizes{Attention: 1, State: 3}},
 				})
 			}
 		}
@@ -190,13 +192,23 @@ func toolLoops() Trace {
 // A full node learns to keep the states to which tool loops return.
 func TestToolLoopsHitOnAFullNode(t *testing.T) {
 	replay := func(capacity int64) ClusterResult {
-		res, err := ReplayCluster(policy.Default, capacity, toolLoops(), Cluster{Nodes: 1, Route: func(int) int { return 0 }})
+		res, err := ReplayCluster(
+			policy.Default,
+			capacity,
+			toolLoops(),
+			Cluster{Nodes: 1, Route: func(int) int { return 0 }},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return res
 	}
 	if full, ample := replay(1000), replay(1<<20); full.Evicted == 0 || full.Hits < ample.Hits*99/100 {
-		t.Errorf("got %d hits and %d evictions, want about the %d hits of ample space", full.Hits, full.Evicted, ample.Hits)
+		t.Errorf(
+			"got %d hits and %d evictions, want about the %d hits of ample space",
+			full.Hits,
+			full.Evicted,
+			ample.Hits,
+		)
 	}
 }
