@@ -3,9 +3,11 @@ package server
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/discovery"
 	"github.com/kvtier/kvtier/server/node/datadir"
@@ -17,6 +19,7 @@ const recoveryCheckInterval = 5 * time.Second
 // only a lost quorum, and its operator might recover a second cluster from it.
 //
 // The node does not rejoin by itself, because its replica may be the last copy of changes that the recovery has lost.
+// It serves nothing meanwhile, because no purge can reach it.
 type missedRecovery struct {
 	found atomic.Pointer[string]
 }
@@ -29,14 +32,28 @@ func (r *missedRecovery) problem() string {
 	return ""
 }
 
-// run looks for a recovered cluster whenever the node has no leader, until ctx ends.
+// check returns the problem as an error, or nil.
+func (r *missedRecovery) check() error {
+	if problem := r.problem(); problem != "" {
+		return fmt.Errorf("%s: %w", problem, paging.ErrUnavailable)
+	}
+	return nil
+}
+
+// run tells other nodes whether this one has a leader, and looks for a recovered cluster while it has none, until ctx
+// ends.
 func (r *missedRecovery) run(ctx context.Context, j *joiner, node *cluster.Node) {
+	// One check without a leader may only have met the node's start or an election.
+	hadLeader := true
 	for {
-		if _, hasLeader := node.Directory().Leader(); hasLeader {
+		_, hasLeader := node.Directory().Leader()
+		node.Mux().SetHasLeader(hasLeader)
+		if hasLeader {
 			r.found.Store(nil) // the old cluster works, so the recovery was a mistake or has been undone
-		} else if r.problem() == "" {
+		} else if !hadLeader && r.problem() == "" {
 			r.search(ctx, j)
 		}
+		hadLeader = hasLeader
 
 		select {
 		case <-ctx.Done():
@@ -48,7 +65,13 @@ func (r *missedRecovery) run(ctx context.Context, j *joiner, node *cluster.Node)
 
 // search asks a few of the known peers for their cluster.
 func (r *missedRecovery) search(ctx context.Context, j *joiner) {
-	for _, peer := range j.probeAll(ctx, j.knownPeers()) {
+	peers := j.probeAll(ctx, j.knownPeers())
+	showsOwnClusterWorks := func(peer probeResult) bool { return peer.Cluster == j.record.Cluster && peer.HasLeader }
+	if slices.ContainsFunc(peers, showsOwnClusterWorks) {
+		return
+	}
+
+	for _, peer := range peers {
 		if peer.err != nil || !discovery.Supersedes(peer.Cluster, j.record.Cluster) {
 			continue
 		}

@@ -39,9 +39,6 @@ type readiness struct {
 
 // notReadyReason returns why a cluster member is not ready yet, or "". A standalone node is always ready.
 func (m *membership) notReadyReason() string {
-	if problem := m.recovery.problem(); problem != "" {
-		return problem
-	}
 	if err := m.checkServing(); err != nil {
 		return err.Error()
 	}

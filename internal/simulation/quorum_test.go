@@ -211,6 +211,9 @@ func returnAfterRecovery(w *world) {
 	bringBack()
 	w.join(w.addMachine())
 	w.await("health", func() error { return away.process.checkHealthSays("remove " + datadir.ClusterFile) })
+	if err := away.process.save(q, 0, q.blocks, true /* isLocal */); err == nil {
+		w.fail("purge", "%s serves engines, although it knows that no purge can reach it", away)
+	}
 
 	away.process.terminate()
 	away.forgetCluster()

@@ -2,6 +2,7 @@ package metrics
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -219,6 +220,9 @@ func (m *Monitor) clusterProblems() (out []string) {
 	status := dir.Status()
 	if err := dir.Err(); err != nil {
 		out = append(out, "directory: this replica stopped: "+err.Error())
+		if errors.Is(err, directory.ErrDiverged) {
+			return out // the rest would be its symptoms, and would say that reads continue
+		}
 	}
 	if status.StallReason != "" {
 		out = append(out, "directory: "+status.StallReason)

@@ -154,7 +154,8 @@ func (s Survey) Seed() (Node, error) {
 			"run kvtier cluster init", units.Count(s.Size(), "node"))
 	}
 
-	// A server that was away during a recovery still belongs to the old cluster, which does not count.
+	// A server that was away during a recovery still belongs to the old cluster, which does not count unless it
+	// still works. The recovery was then a mistake, and only the operator can choose between the two.
 	seed := s.Members[0]
 	for _, n := range s.Members {
 		if Supersedes(n.Cluster, seed.Cluster) {
@@ -162,7 +163,8 @@ func (s Survey) Seed() (Node, error) {
 		}
 	}
 	for _, n := range s.Members {
-		if n.Cluster != seed.Cluster && !Supersedes(seed.Cluster, n.Cluster) {
+		missedRecovery := Supersedes(seed.Cluster, n.Cluster) && !n.HasLeader
+		if n.Cluster != seed.Cluster && !missedRecovery {
 			return Node{}, fmt.Errorf("the join addresses belong to different clusters (%s to %s, %s to %s); "+
 				"stop the nodes of one, or correct join: %w",
 				seed.Address, seed.Cluster, n.Address, n.Cluster, paging.ErrIncompatible)

@@ -31,3 +31,12 @@ func TestNewNodeJoinsTheLatestRecovery(t *testing.T) {
 		}
 	}
 }
+
+func TestMistakenRecoveryGetsNoNewNodes(t *testing.T) {
+	working := peer.Introduction{Cluster: "11111111-ffff-4111-8111-111111111111", HasLeader: true}
+	fork := peer.Introduction{Cluster: SuccessorID(working.Cluster), HasLeader: true}
+	survey := Survey{Members: []Node{{Introduction: working}, {Introduction: fork}}}
+	if seed, err := survey.Seed(); err == nil {
+		t.Errorf("the node would join %s", seed.Cluster)
+	}
+}

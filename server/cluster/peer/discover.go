@@ -30,13 +30,24 @@ type Introduction struct {
 	Node    ids.NodeID // the responding node
 	Gossip  string     // its gossip address, host:port; empty while it starts
 	Founder string     // peer address of the node that may create its cluster; see package discovery
+
+	HasLeader bool // the node's cluster works; always false from release 0.4
 }
+
+// hasLeaderText is sent in the place of Founder for HasLeader. A member of a cluster has no founder, and release 0.4
+// ignores that field of its introduction, whereas it would reject a further one.
+const hasLeaderText = "has leader"
 
 // encode serializes Cluster, Gossip and Founder, each with a one-byte length, and appends a
 // checksum. Node is not included, because the handshake carries it.
 func (intro *Introduction) encode() []byte {
+	founder := intro.Founder
+	if intro.HasLeader {
+		founder = hasLeaderText
+	}
+
 	var b []byte
-	for _, s := range []string{intro.Cluster, intro.Gossip, intro.Founder} {
+	for _, s := range []string{intro.Cluster, intro.Gossip, founder} {
 		b = append(append(b, byte(len(s))), s...)
 	}
 	return binary.LittleEndian.AppendUint64(b, paging.Checksum(b))
@@ -65,6 +76,9 @@ func readIntroduction(r io.Reader) (intro Introduction, err error) {
 	if binary.LittleEndian.Uint64(sum[:]) != paging.Checksum(encoded) {
 		return intro, errBadHandshake
 	}
+	if intro.Founder == hasLeaderText {
+		intro.Founder, intro.HasLeader = "", true
+	}
 	return intro, nil
 }
 
@@ -78,7 +92,7 @@ func (m *Mux) serveDiscovery(conn *Conn) {
 
 	var intro Introduction
 	if membership := m.membership(); membership.Cluster != "" {
-		intro = Introduction{Cluster: membership.Cluster, Gossip: membership.Gossip()}
+		intro = Introduction{Cluster: membership.Cluster, Gossip: membership.Gossip(), HasLeader: m.hasLeader.Load()}
 	} else {
 		intro.Founder = m.cfg.Reserve(request.Founder)
 	}
@@ -89,6 +103,9 @@ func (m *Mux) serveDiscovery(conn *Conn) {
 		(*next)(conn)
 	}
 }
+
+// SetHasLeader sets Introduction.HasLeader for this node.
+func (m *Mux) SetHasLeader(hasLeader bool) { m.hasLeader.Store(hasLeader) }
 
 // AfterDiscovery sets the handler that continues each incoming discovery connection, for dialers that use
 // DiscoverAnd. Others close the connection. The handler must limit its own duration.

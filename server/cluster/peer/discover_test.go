@@ -31,9 +31,9 @@ func TestDiscover(t *testing.T) {
 		return m
 	}
 
-	openMux("one:1", func() string { return "one:2" })
+	openMux("one:1", func() string { return "one:2" }).SetHasLeader(true)
 	got, err := Discover(t.Context(), DiscoverConfig{ID: ids.NodeID{9}, Address: "one:1", Network: network})
-	want := Introduction{Cluster: "the-cluster", Node: ids.NodeID{1}, Gossip: "one:2"}
+	want := Introduction{Cluster: "the-cluster", Node: ids.NodeID{1}, Gossip: "one:2", HasLeader: true}
 	if err != nil || got != want {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}

@@ -138,6 +138,7 @@ type Mux struct {
 	joined atomic.Pointer[Membership] // set by Join
 
 	afterDiscovery atomic.Pointer[func(*Conn)] // see AfterDiscovery
+	hasLeader      atomic.Bool                 // see SetHasLeader
 
 	accepted    atomic.Int64
 	dialsFailed atomic.Int64
