@@ -28,7 +28,7 @@ from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
 from kvtier.errors import InvalidError
 from kvtier.sglang import callers, weights
-from kvtier.sglang.keys import clear, hash_keys, identify, track_flushes
+from kvtier.sglang.keys import clear, hash_keys, identify, only_decodes, track_flushes
 from kvtier.sglang.page_size import check_page_size
 from kvtier.sglang.pool import (
     KV,
@@ -174,7 +174,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         def lookup() -> list[bool]:
             if self._pool(name).logical:
                 return [True] * len(keys)
-            counted = self._counts_toward_hit_rate(name) and not self._engine.only_decodes
+            counted = self._counts_toward_hit_rate(name) and not only_decodes()
             found = self._client.lookup(self._namespace(name), hash_keys(keys), counted=counted)
             return [tier is not Tier.NONE for tier in found.tiers]
 
@@ -305,7 +305,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             mode=Mode.SET,
             timeout=self._fetch_timeout,
             counted=counted,
-            transfer=self._engine.only_decodes,
+            transfer=only_decodes(),
         )
         succeeded = [False] * len(keys)
         for row in range(lease.rows):

@@ -429,14 +429,16 @@ def test_decode_offload_is_fenced_by_its_request(backend: Any, engine: Any, node
 
 
 @pytest.mark.parametrize(("mode", "requested", "transferred"), [("prefill", 2 * PAGE, 0), ("decode", 0, PAGE)])
+@pytest.mark.parametrize("first_mode", ["prefill", "decode"])
 def test_loads_of_a_decode_engine_are_transfers(
-    backend: Any, engine: Any, node: Node, mode: str, requested: int, transferred: int
+    backend: Any, engine: Any, node: Node, first_mode: str, mode: str, requested: int, transferred: int
 ) -> None:
     def totals() -> list[int]:
         return [metric_total(node, f"kvtier_cache_{name}_tokens_total") for name in ("requested", "transferred")]
 
-    engine(disaggregation_mode=mode)
-    storage = backend(pool("page_first"), model_name=f"counts of {mode}")
+    context = engine(disaggregation_mode=first_mode)
+    storage = backend(pool("page_first"), model_name=f"counts of {first_mode} and {mode}")
+    context.override("role_switch.flip", disaggregation_mode=mode)  # as /pd_role_switch does
     stored, absent = "a" * 64, "b" * 64
     assert storage.batch_set_v1([stored], indices([0])) == [True]
     before = totals()
