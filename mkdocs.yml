@@ -56,7 +56,9 @@ nav:
       - guides/measure.md
       - guides/capacity.md
       - guides/traces.md
-  - Benchmarks: benchmarks.md
+  - Benchmarks:
+      - Results: benchmarks.md
+      - Methods: benchmark-methods.md
   - Runbooks:
       - runbooks/install.md
       - runbooks/alerts.md

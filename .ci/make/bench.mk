@@ -31,17 +31,19 @@ bench-vllm: build $(ENGINES)/ready ## Compare kvtier with vLLM's own offloading 
 		bench/scripts/vllm_chat.py --json $(RESULTS)/vllm.json $(BENCHFLAGS)
 
 # PYTHONHASHSEED gives all engines the same block hashes. Further threads would only spin.
-BENCH_ENGINES = PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEVEL=ERROR DO_NOT_TRACK=1 \
-	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests/support:$(ENGINES)/lmcache:$(MOONCAKE) \
-	$(ENGINE_PYTHON)
-BENCH_SGLANG = OMP_NUM_THREADS=1 GOMAXPROCS=1 \
-	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests/support:$(ENGINES)/sglang $(ENGINE_PYTHON)
+BENCH_PATH   := bench/scripts:examples:client/python/src:client/python/tests/support:$(MOONCAKE)
+BENCH_ENV    := PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEVEL=ERROR DO_NOT_TRACK=1
+BENCH_ENGINES = $(BENCH_ENV) PYTHONPATH=$(BENCH_PATH):$(ENGINES)/lmcache $(ENGINE_PYTHON)
+BENCH_SGLANG  = $(BENCH_ENV) PYTHONPATH=$(BENCH_PATH):$(ENGINES)/sglang $(ENGINE_PYTHON)
+BENCH_PINNED  = $(BENCH_ENV) $(WHEEL_ENV) PYTHONPATH=$(BENCH_PATH) $(PINNED)/bin/python
 
-bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about two hours)
+# Each interpreter skips the cases of the other. Only LMCache runs on the older vLLM.
+bench-cluster: build $(PINNED)/ready $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its alternatives, on one and three servers (about two hours)
+	LD_PRELOAD=$(MOONCAKE)/heartbeat.so $(BENCH_PINNED) -m cluster --json $(RESULTS)/cluster.json $(BENCHFLAGS)
 	$(BENCH_ENGINES) -m cluster --json $(RESULTS)/cluster.json $(BENCHFLAGS)
 
-bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes of one short run of bench-cluster
-	$(BENCH_ENGINES) -m cluster --check
+bench-cluster-check: build $(PINNED)/ready ## Check the prefill and disk writes of one short run of bench-cluster
+	$(BENCH_PINNED) -m cluster --check
 
 bench-load: build $(ENGINES)/ready $(PLOTS)/ready ## Plot the time to first token against load, with simulated GPUs, disks and links (20 minutes)
 	$(GO) run ./internal/check/failpoint/overlay -throttled bin/throttled
@@ -50,9 +52,8 @@ bench-load: build $(ENGINES)/ready $(PLOTS)/ready ## Plot the time to first toke
 		$(BENCH_SGLANG) -m load --engine sglang --json $(RESULTS)/load.json $(BENCHFLAGS) || status=$$?; \
 		PYTHONPATH=bench/scripts $(PLOTS)/bin/python -m load.plots $(RESULTS)/load.json && exit $$status
 
-bench-sglang: build $(ENGINES)/ready ## Compare SGLang's prefill with kvtier and with HiCache (about half an hour)
-	OMP_NUM_THREADS=1 GOMAXPROCS=1 PYTHONPATH=bench/scripts:client/python/src:client/python/tests/support:$(ENGINES)/sglang \
-		$(ENGINE_PYTHON) -m hicache --json $(RESULTS)/sglang.json $(BENCHFLAGS)
+bench-sglang: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare SGLang's prefill with kvtier and with HiCache (about an hour)
+	$(BENCH_SGLANG) -m hicache --json $(RESULTS)/sglang.json $(BENCHFLAGS)
 
 # CASES selects by WINDOW/SCENARIO/HANDLING, as "go test -run" does. BENCHFLAGS=-tiny runs at a tiny size.
 CASES ?=
@@ -105,9 +106,9 @@ RUN_TINY := env -u KVTIER_TRACES $(MAKE) RESULTS=$(TINY)/results
 TINY_CHATS := --model $(TINY)/model --chats 4 --concurrency 1 --overflow-turns 1 \
 	--document-tokens 128 --message-tokens 8 --reply-tokens 2
 
-# Every system, and every scenario. Each product has its own code for a restart and for a scale-in.
-TINY_CLUSTER_CASES := round-robin/* restart/* scale-in/* large-disks/* 2x/* sticky/kvtier-ram \
-	windowed/* recurrent/* */simple
+# Every system, and every scenario.
+TINY_CLUSTER_CASES := round-robin/* sticky/kvtier-ram windowed/*-tuned recurrent/kvtier-ram one-server/* full-disks/* \
+	tool-loops/* tool-loops-round-robin/kvtier-ram
 
 test-bench: $(shell .ci/list-suites bench) ## Run every published benchmark at a tiny size
 
@@ -145,8 +146,8 @@ test-bench-sessions:
 	$(RUN_TINY) bench-sessions CASES=2 BENCHFLAGS=-tiny
 
 # Every system, and every scenario.
-TINY_SGLANG_CASES := two-engines-disk/* windowed/kvtier-exclusive recurrent/write_back recurrent/kvtier-exclusive \
-	dense/kvtier disk/write_back two-engines/write_through
+TINY_SGLANG_CASES := three-nodes/* windowed/kvtier-exclusive recurrent/write_back recurrent/kvtier-exclusive \
+	dense/kvtier disk/write_back two-engines/mooncake-buffer
 
 test-bench-sglang: $(ENGINES)/ready
 	rm -f $(TINY)/results/sglang.json
@@ -154,7 +155,7 @@ test-bench-sglang: $(ENGINES)/ready
 
 # This works on a copy of the page: first with the published results, and then with those of the targets above.
 test-bench-plots:
-	rm -rf $(TINY)/docs && mkdir -p $(TINY)/docs && cp -r docs/benchmarks docs/benchmarks.md $(TINY)/docs
+	rm -rf $(TINY)/docs && mkdir -p $(TINY)/docs && cp -r docs/benchmark* $(TINY)/docs
 	$(RUN_TINY) bench-plots KVTIER_DOCS=$(TINY)/docs
 	for file in $(TINY)/results/*.json; do [ ! -e $$file ] || cp $$file $(TINY)/docs/benchmarks; done
 	$(RUN_TINY) bench-plots KVTIER_DOCS=$(TINY)/docs

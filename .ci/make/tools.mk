@@ -122,12 +122,11 @@ $(ENGINES)/ready: $(wildcard client/python/engines*.txt) client/python/pyproject
 MOONCAKE_DEBS := libibverbs1 libnuma1 libcurl4
 PEER_DEBS     := redis-server iproute2 $(MOONCAKE_DEBS)
 
-# Mooncake for the engines' environment, which already has its dependencies.
-$(MOONCAKE)/ready: bench/scripts/requirements-peers.txt | $(ENGINES)/ready
+# Mooncake for both of the engines' environments, which already have its dependencies.
+$(MOONCAKE)/ready: bench/scripts/install-mooncake.sh bench/scripts/mooncake_heartbeat.c | $(ENGINES)/ready
 	.ci/need-packages $(MOONCAKE_DEBS) || \
 		echo "if Mooncake does not start, install $(MOONCAKE_DEBS)"
-	rm -rf $(MOONCAKE)
-	$(UV_INSTALL) --no-deps --target $(MOONCAKE) $$(grep ^mooncake $<)
+	$< $(ENGINES) $(MOONCAKE)
 	touch $@
 
 $(PEERS)/ready: bench/scripts/requirements-peers.txt client/python/pyproject.toml

@@ -1,20 +1,17 @@
-"""Turn docs/benchmarks/*.json into plots, and into the tables of docs/benchmarks.md.
+"""Turn docs/benchmarks/*.json into plots, and into the tables of the two pages on benchmarks.
 
     make bench-plots
 
-A table replaces the text between "<!-- results: NAME -->" and "<!-- end -->". Without cluster.json,
-that benchmark's tables are empty.
+A table replaces the text between "<!-- results: NAME -->" and "<!-- end -->".
 """
 
 from __future__ import annotations
 
-import functools
-import itertools
 import json
 import os
 import re
 import statistics
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,7 +26,7 @@ from results import format_table
 
 DOCS = Path(os.environ.get("KVTIER_DOCS", Path(__file__).parents[2] / "docs"))  # the tests work on a copy
 RESULTS = DOCS / "benchmarks"
-PAGE = DOCS / "benchmarks.md"
+PAGES = (DOCS / "benchmarks.md", DOCS / "benchmark-methods.md")
 
 KVTIER_COLOR, OTHER_COLOR = "#2563eb", "#9ca3af"
 VERDICT_COLORS = {"win": KVTIER_COLOR, "tie": OTHER_COLOR, "loss": "#dc2626"}
@@ -40,23 +37,47 @@ TIE = 0.03  # prefill that differs by less is within the spread of repeated runs
 
 Result = dict[str, Any]
 
-THREE_SERVER_CASES = [(name, system) for name, systems in cases.THREE_SERVER_SYSTEMS.items() for system in systems]
+FULL, WINDOWED, RECURRENT = "full attention", "windowed", "recurrent"
 
-# The scoreboard's rows: a setup, kvtier's system in it, and the scenario for each model.
-VLLM_SETUPS = (
-    ("3 servers, round-robin", "kvtier-ram", ("round-robin", "windowed", "recurrent")),
-    ("3 servers, sticky", "kvtier-ram", ("sticky", "windowed-sticky", "recurrent-sticky")),
-    ("1 server", "kvtier-ram", ("4x",)),
+
+class Setup(NamedTuple):
+    """A row of the scoreboard."""
+
+    engine: str
+    title: str
+    model: str
+    scenario: str
+    default_alternative: str  # the system with which the defaults are compared
+
+
+SETUPS = (
+    Setup("vLLM", "3 servers, round-robin", FULL, "round-robin", "mooncake-default"),
+    Setup("vLLM", "3 servers, round-robin", WINDOWED, "windowed", "mooncake-default"),
+    Setup("vLLM", "3 servers, round-robin", RECURRENT, "recurrent", "mooncake-default"),
+    Setup("vLLM", "3 servers, round-robin, tool loops", RECURRENT, "tool-loops-round-robin", "mooncake-default"),
+    Setup("vLLM", "3 servers, sticky", FULL, "sticky", "simple"),
+    Setup("vLLM", "1 server", FULL, "one-server", "simple"),
+    Setup("vLLM", "1 server, tool loops", RECURRENT, "tool-loops", "simple"),
+    Setup("vLLM", "1 server, full disks", FULL, "full-disks", "mooncake-ssd"),
+    Setup("SGLang", "1 engine", FULL, "dense", "write_through"),
+    Setup("SGLang", "1 engine", WINDOWED, "windowed", "write_through"),
+    Setup("SGLang", "1 engine", RECURRENT, "recurrent", "write_through"),
+    Setup("SGLang", "1 engine, a disk", FULL, "disk", "write_through"),
+    Setup("SGLang", "2 engines, 1 server", FULL, "two-engines", "write_through"),
+    Setup("SGLang", "3 servers", FULL, "three-nodes", "write_through"),
 )
-SGLANG_SETUPS = (
-    ("1 engine, default", "kvtier", ("dense", "windowed", "recurrent")),
-    ("1 engine, `exclusive`", "kvtier-exclusive", ("dense", "windowed", "recurrent")),
-    ("1 engine and a disk", "kvtier", ("disk",)),
-    ("2 engines, default", "kvtier", ("two-engines",)),
-)
-SCORED_MODELS = ("dense", "windowed", "recurrent")
-# These scenarios get no verdict, because they did not run against the best configuration of a peer.
-WITHDRAWN = {"vLLM": ("windowed", "recurrent"), "SGLang": ("two-engines", "two-engines-disk")}
+
+# The columns of the tables of prefill: each scenario's heading.
+THREE_SERVERS = {
+    "round-robin": "Round-robin",
+    "sticky": "Sticky",
+    "windowed": "Windowed",
+    "recurrent": "Recurrent",
+    "tool-loops-round-robin": "Tool loops",
+}
+ONE_SERVER = {"one-server": "RAM only", "tool-loops": "Tool loops", "full-disks": "Full disks"}
+SGLANG_ALONE = {"dense": "Full attention", "windowed": "Windowed", "recurrent": "Recurrent", "disk": "With a disk"}
+SGLANG_POOLED = {"two-engines": "2 engines, 1 server", "three-nodes": "3 servers"}
 
 # The events of `make bench-sessions`. An event's last handling is the one that the guides recommend.
 EVENTS = {
@@ -135,17 +156,39 @@ COMPARISONS = (
 )
 
 
+class Replays:
+    """The results of `make bench-cluster` or `make bench-sglang`."""
+
+    def __init__(self, name: str, titles: dict[str, str], unit: str) -> None:
+        """Read a result file, whose counts of prefill are in the unit, "tokens" or "pages"."""
+        self.result = json.loads((RESULTS / f"{name}.json").read_text())
+        self.titles = titles  # by system
+        self._unit = unit
+
+    def runs(self, scenario: str, system: str) -> list[Result]:
+        """Return the runs of a case, or an empty list if it was not measured."""
+        return self.result["cases"].get(f"{scenario}/{system}", {"runs": []})["runs"]
+
+    def prefill(self, scenario: str, system: str) -> dict[int, float]:
+        """Return a case's prefill over that with an unlimited cache, by window."""
+        runs = self.runs(scenario, system)
+        return {run["window"]: run[f"prefill_{self._unit}"] / run[f"minimum_{self._unit}"] for run in runs}
+
+    def ratios(self, scenario: str, system: str, baseline: str) -> list[float]:
+        """Return a system's prefill over the baseline's, for each window in which both have run."""
+        return divide_by_window(self.prefill(scenario, system), self.prefill(scenario, baseline))
+
+
 class Results:
     """The committed result files."""
 
     def __init__(self) -> None:
-        self.kvtier, self.peers, self.vllm, self.sglang, self.sessions = (
-            json.loads((RESULTS / f"{name}.json").read_text())
-            for name in ("kvtier", "peers", "vllm", "sglang", "sessions")
+        self.kvtier, self.peers, self.vllm, self.sessions = (
+            json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm", "sessions")
         )
         self.load = load_report.read(RESULTS / "load.json")
-        cluster = RESULTS / "cluster.json"
-        self.cluster = json.loads(cluster.read_text()) if cluster.exists() else None
+        self.cluster = Replays("cluster", cases.SYSTEMS, "tokens")
+        self.sglang = Replays("sglang", sglang_cases.SYSTEMS, "pages")
         if self.vllm["problems"]:
             raise SystemExit(f"vllm.json is not a valid comparison: {self.vllm['problems']}")
 
@@ -178,27 +221,6 @@ class Results:
         runs = (runs[0] for command, runs in self.kvtier["runs"].items() if f"--policy {policy} " in command)
         return {run["capacity"]: run[key] for run in runs}
 
-    def cluster_runs(self, scenario: str, system: str) -> list[Result]:
-        """Return the runs of a case of `make bench-cluster`, or an empty list if it was not measured."""
-        return self.cluster["cases"].get(f"{scenario}/{system}", {"runs": []})["runs"]
-
-    def prefill(self, scenario: str, system: str) -> list[float]:
-        """Return each run's prefill, divided by that with an unlimited cache."""
-        return [run["prefill_tokens"] / run["minimum_tokens"] for run in self.cluster_runs(scenario, system)]
-
-    def prefill_ratios(self, scenario: str, system: str, baseline: str) -> list[float]:
-        """Return a system's prefill over the baseline's, for each window in which both have run."""
-        ours, theirs = (
-            {run["window"]: run["prefill_tokens"] for run in self.cluster_runs(scenario, each)}
-            for each in (system, baseline)
-        )
-        return [ours[window] / theirs[window] for window in ours if window in theirs]
-
-    def sglang_counts(self, scenario: str, system: str, key: str) -> dict[int, int]:
-        """Return a count of a case of `make bench-sglang`, for each window in which it has run."""
-        runs = self.sglang["cases"].get(f"{scenario}/{system}", {"runs": []})["runs"]
-        return {run["window"]: run[key] for run in runs}
-
     def session_figures(self, scenario: str, handling: str, figure: Callable[[Result], float]) -> dict[int, float]:
         """Return a figure of a case of `make bench-sessions`, for each window in which it has run."""
         return {run["window"]: figure(run) for run in self.sessions["runs"].get(f"{scenario}/{handling}", [])}
@@ -208,48 +230,46 @@ class Results:
 
 
 class Score(NamedTuple):
-    """kvtier's prefill over that of the best peer in one scenario."""
+    """kvtier's prefill over that of an alternative. Ratios are by window of the trace."""
 
-    engine: str
-    setup: str
-    model: str
-    peer: str
-    ratios: list[float]  # by window of the trace
+    setup: Setup
+    alternative: str  # the title of the best one
+    ratios: list[float]  # of each side's best configuration
+    note: str  # kvtier's best configuration, unless that is its default
+    default_alternative: str
+    default_ratios: list[float]
     build: str  # of kvtier
 
 
-def score_scenario(result: Result, scenario: str, system: str, key: str) -> tuple[str, list[float]] | None:
-    """Return the peer against which a system does worst and its ratios, or None if no two have run alike."""
-    prefill = {
-        name.partition("/")[2]: {run["window"]: run[key] for run in case["runs"]}
-        for name, case in result["cases"].items()
-        if name.startswith(f"{scenario}/")
-    }
-    ours = prefill.get(system, {})
-    by_peer = {
-        peer: divide_by_window(ours, theirs)
-        for peer, theirs in prefill.items()
-        if not peer.startswith("kvtier") and ours.keys() & theirs.keys()
-    }
-    return max(by_peer.items(), key=lambda item: statistics.median(item[1]), default=None)
+def score(replays: Replays, setup: Setup) -> Score | None:
+    """Compare kvtier's best system with the alternative against which it does worst, unless either has not run."""
+    measured = [system for system in replays.titles if replays.runs(setup.scenario, system)]
+    ours = [system for system in measured if system.startswith("kvtier")]  # the default is first
+    if not ours:
+        return None
+    best = min(ours, key=lambda system: statistics.median(replays.ratios(setup.scenario, system, ours[0]) or [1]))
+
+    by_alternative = {system: replays.ratios(setup.scenario, best, system) for system in measured if system not in ours}
+    comparable = [system for system, ratios in by_alternative.items() if ratios]
+    if not comparable:
+        return None
+    alternative = max(comparable, key=lambda system: statistics.median(by_alternative[system]))
+
+    return Score(
+        setup=setup,
+        alternative=replays.titles[alternative],
+        ratios=by_alternative[alternative],
+        note=replays.titles[best].removeprefix("kvtier") if best != ours[0] else "",
+        default_alternative=replays.titles[setup.default_alternative],
+        default_ratios=replays.ratios(setup.scenario, ours[0], setup.default_alternative),
+        build=replays.runs(setup.scenario, best)[0]["conditions"]["kvtier"],
+    )
 
 
 def scoreboard(r: Results) -> list[Score]:
     """Return the rows that have been measured."""
-    scores = []
-    for engine, setups, result, key, titles in (
-        ("vLLM", VLLM_SETUPS, r.cluster, "prefill_tokens", cases.SYSTEMS),
-        ("SGLang", SGLANG_SETUPS, r.sglang, "prefill_pages", sglang_cases.SYSTEMS),
-    ):
-        for setup, system, scenarios in setups:
-            for model, scenario in zip(SCORED_MODELS, scenarios, strict=False):
-                if scenario in WITHDRAWN[engine]:
-                    continue
-                if scored := score_scenario(result, scenario, system, key):
-                    peer, ratios = scored
-                    build = result["cases"][f"{scenario}/{system}"]["runs"][0]["conditions"]["kvtier"]
-                    scores.append(Score(engine, setup, model, titles[peer], ratios, build))
-    return scores
+    scores = (score(r.cluster if setup.engine == "vLLM" else r.sglang, setup) for setup in SETUPS)
+    return [each for each in scores if each]
 
 
 def verdict_of(ratios: Sequence[float]) -> str:
@@ -292,145 +312,79 @@ def format_runs(values: Sequence[float]) -> str:
     return f"{format_median(values)} ({format_range(values, 2)}{incomplete})"
 
 
-def case_title(scenario: str, system: str) -> str:
-    return f"{scenario.capitalize()}: {cases.SYSTEMS[system]}"
-
-
 def format_verdict(ratios: Sequence[float]) -> str:
     return verdict_of(ratios).replace("loss", "**loss**") if ratios else ""
 
 
 def scoreboard_table(r: Results) -> str:
     rows = [
-        (f"{s.engine}, {s.setup}", s.model, s.peer, format_runs(s.ratios), format_verdict(s.ratios), f"`{s.build}`")
+        (
+            f"{s.setup.engine}, {s.setup.title}{s.note}",
+            s.setup.model,
+            s.alternative,
+            format_runs(s.ratios),
+            format_verdict(s.ratios),
+            f"`{s.build}`",
+        )
         for s in scoreboard(r)
     ]
-    return format_table(("Setup", "Model", "Best peer", "Prefill over the peer's", "Verdict", "Build"), rows)
+    return format_table(("Setup", "Model", "Best alternative", "Relative prefill", "Verdict", "Build"), rows)
 
 
-def replay_conditions_text(result: Result, scenarios: Container[str]) -> str:
-    measured = {name: case for name, case in result["cases"].items() if name.partition("/")[0] in scenarios}
-    if not measured:
-        return ""
+def defaults_table(r: Results) -> str:
+    rows = [
+        (f"{s.setup.engine}, {s.setup.title}", s.setup.model, s.default_alternative, format_runs(s.default_ratios))
+        for s in scoreboard(r)
+        if s.default_ratios
+    ]
+    return format_table(("Setup", "Model", "Alternative", "Relative prefill"), rows)
 
-    runs = [(name, run["conditions"]) for name, case in measured.items() for run in case["runs"]]
+
+def replay_conditions_text(replays: Replays) -> str:
+    runs = [(name, run["conditions"]) for name, case in replays.result["cases"].items() for run in case["runs"]]
     machines = [machine for _, machine in runs]
     dates = " and ".join(sorted({machine["date"] for machine in machines}))
     builds = " and ".join(sorted({f"`{machine['kvtier']}`" for name, machine in runs if "/kvtier" in name}))
-    versions = ", ".join(sorted({machine["peer"] for machine in machines if "peer" in machine}))
+    packages = (machine.get(key, "").split(", ") for machine in machines for key in ("engine", "peer"))
+    versions = ", ".join(sorted(set().union(*packages) - {""}))
     loads = format_range((machine["load_average"] for machine in machines), 1)
     is_shared = any(machine["load_average"] > 2 * machine["cpus"] for machine in machines)
     return (
-        f"Measured on {dates} with {result['workload']} and build {builds}, against\n{versions}.\n"
+        f"Measured on {dates} with {replays.result['workload']} and build {builds}, using\n{versions}.\n"
         f"The machine had {machines[0]['cpus']} CPUs, and a load average of {loads} before the runs."
         + ("\nOther jobs shared it during some of them." if is_shared else "")
     )
 
 
-def prefill_table(r: Results, scenarios: Iterable[str], plot: str) -> str:
-    def cell(scenario: str, system: str) -> str:
-        return format_runs(r.prefill(scenario, system)) if f"{scenario}/{system}" in cases.CASES else ""
-
-    if not any(r.prefill(scenario, system) for scenario in scenarios for system in cases.SYSTEMS):
-        return "These cases have not run with the current method."
-
-    rows = [(title, *(cell(scenario, system) for scenario in scenarios)) for system, title in cases.SYSTEMS.items()]
-    header = ("Prefill over the minimum", *(name.capitalize() for name in scenarios))
-    table = format_table(header, (row for row in rows if any(row[1:])))
-    return f"![Prefill of each system on {plot.replace('-', ' ')}](benchmarks/{plot}.png)\n\n{table}"
-
-
-def verdicts_table(r: Results, scenarios: Iterable[str]) -> str:
-    def row(scenario: str, system: str, baseline: str) -> tuple[str, ...]:
-        ratios = r.prefill_ratios(scenario, system, baseline)
-        return case_title(scenario, system), cases.SYSTEMS[baseline], format_runs(ratios), format_verdict(ratios)
-
+def systems_table(replays: Replays, title: str, columns: dict[str, str], cell: Callable[[str, str], str]) -> str:
+    """Format a cell for each scenario and system that has run. Empty rows and columns are left out."""
+    scenarios = [name for name in columns if any(replays.runs(name, system) for system in replays.titles)]
     rows = [
-        row(scenario, system, baseline)
-        for scenario in scenarios
-        if scenario not in WITHDRAWN["vLLM"]
-        for system, baseline in itertools.permutations(cases.THREE_SERVER_SYSTEMS[scenario], 2)
-        if system.startswith("kvtier") and not baseline.startswith("kvtier")
+        (heading, *(cell(name, system) if replays.runs(name, system) else "" for name in scenarios))
+        for system, heading in replays.titles.items()
     ]
-    return format_table(("", "Baseline", "Prefill over the baseline's", "Verdict"), rows)
+    return format_table((title, *(columns[name] for name in scenarios)), [row for row in rows if any(row[1:])])
 
 
-def traffic_table(r: Results) -> str:
-    def row(scenario: str, system: str) -> tuple[str, ...]:
-        runs = r.cluster_runs(scenario, system)
-        return (
-            case_title(scenario, system),
-            *(format_median([run[key] / MIB for run in runs], 0) for key in ("saved_bytes", "peer_read_bytes")),
-            format_median([run.get("disk_written_bytes", 0) / run["saved_bytes"] for run in runs]),
-            format_median([run["failed_loads"] for run in runs], 0),
-            format_median([run.get("audit_tokens", 0) / run["minimum_tokens"] for run in runs], 3),
-        )
+def prefill_table(replays: Replays, columns: dict[str, str]) -> str:
+    def cell(scenario: str, system: str) -> str:
+        return format_runs(list(replays.prefill(scenario, system).values()))
 
-    pools = ("kvtier", "mooncake")
-    rows = [row(scenario, system) for scenario, system in THREE_SERVER_CASES if system.startswith(pools)]
-    transfers = ("Saved, MiB", "Read from peers, MiB", "Disk writes per saved block", "Failed loads")
-    return format_table(("", *transfers, "Audits over the minimum"), rows)
+    return systems_table(replays, "Prefill over the minimum", columns, cell)
 
 
-def memory_table(r: Results) -> str:
-    def row(system: str) -> tuple[str, ...]:
-        runs = r.cluster_runs("round-robin", system)
-        return (
-            cases.SYSTEMS[system],
-            *(format_median([run.get(key, 0) / MIB for run in runs], 1) for key in keys),
-        )
+def bytes_table(replays: Replays, columns: dict[str, str], title: str, *keys: str) -> str:
+    """Format the medians of sizes, in MiB. A cell leaves out those that its system does not report."""
 
-    keys = ("held_bytes_after_warm_up", "held_bytes", "extra_ram_bytes", "staging_bytes")
-    held = ("Pages in the last tier after the warm-up", "At the end")
-    header = ("Round-robin, MiB on all servers", *held, "RAM before the disks", "Staging")
-    return format_table(header, map(row, ("kvtier-disk", "kvtier-ram", "mooncake-tight")))
+    def cell(scenario: str, system: str) -> str:
+        sizes = [[(run.get(key) or 0) / MIB for run in replays.runs(scenario, system)] for key in keys]
+        return " + ".join(format_median(each, 0) for each in sizes if any(each))
 
-
-def sglang_table(title: str, columns: dict[str, Callable[[str], str]]) -> str:
-    """Format a table from each column's function of a scenario of `make bench-sglang`. Empty rows are left out."""
-    rows = [(name.capitalize(), *(cell(name) for cell in columns.values())) for name in sglang_cases.SCENARIOS]
-    return format_table((title, *columns), [row for row in rows if set(row[1:]) != {"not run"}])
-
-
-def by_sglang_system(cell: Callable[[str, str], str]) -> dict[str, Callable[[str], str]]:
-    return {title: functools.partial(cell, system=system) for system, title in sglang_cases.SYSTEMS.items()}
+    return systems_table(replays, title, columns, cell)
 
 
 def divide_by_window(dividends: Mapping[int, float], divisors: Mapping[int, float]) -> list[float]:
     return [dividends[window] / divisors[window] for window in dividends if window in divisors]
-
-
-def sglang_prefill_table(r: Results) -> str:
-    def cell(scenario: str, system: str) -> str:
-        prefill, minimum = (r.sglang_counts(scenario, system, key) for key in ("prefill_pages", "minimum_pages"))
-        return format_runs(divide_by_window(prefill, minimum))
-
-    return sglang_table("Prefill over the minimum", by_sglang_system(cell))
-
-
-def sglang_verdicts_table(r: Results) -> str:
-    def cell(scenario: str, system: str, baseline: str) -> str:
-        if scenario in WITHDRAWN["SGLang"]:
-            return "withdrawn"
-        ours, theirs = (r.sglang_counts(scenario, each, "prefill_pages") for each in (system, baseline))
-        ratios = divide_by_window(ours, theirs)
-        return f"{format_runs(ratios)} {format_verdict(ratios)}".strip()
-
-    pairs = (("kvtier", "write_through"), ("kvtier", "write_back"), ("kvtier-exclusive", "write_back"))
-    columns = {
-        f"{sglang_cases.SYSTEMS[system]} over `{baseline}`": functools.partial(cell, system=system, baseline=baseline)
-        for system, baseline in pairs
-    }
-    return sglang_table("Prefill", columns)
-
-
-def sglang_bytes_table(r: Results, title: str, keys: Sequence[str], digits: int) -> str:
-    def cell(scenario: str, system: str) -> str:
-        runs = [r.sglang_counts(scenario, system, key).values() for key in keys]
-        medians = [format_median([size / MIB for size in sizes], digits) for sizes in runs if any(sizes)]
-        return " + ".join(medians) or "not run"
-
-    return sglang_table(title, by_sglang_system(cell))
 
 
 def sessions_conditions_text(r: Results) -> str:
@@ -605,25 +559,21 @@ def summary_table(r: Results) -> str:
     return format_table(("Measurement", "kvtier", "Baseline"), rows)
 
 
-CLUSTER_TABLES: dict[str, Callable[[Results], str]] = {
+TABLES: dict[str, Callable[[Results], str]] = {
     "scoreboard": scoreboard_table,
-    "cluster_conditions": lambda r: replay_conditions_text(r.cluster, cases.DENSE | cases.ONE_SERVER),
-    "three_servers": lambda r: prefill_table(r, cases.DENSE, "three-servers"),
-    "one_server": lambda r: prefill_table(r, cases.ONE_SERVER, "one-server"),
-    "verdicts": lambda r: verdicts_table(r, cases.DENSE),
-    "hybrid_conditions": lambda r: replay_conditions_text(r.cluster, cases.HYBRID),
-    "hybrid_models": lambda r: prefill_table(r, cases.HYBRID, "hybrid-models"),
-    "hybrid_verdicts": lambda r: verdicts_table(r, cases.HYBRID),
-    "traffic": traffic_table,
-    "memory": memory_table,
-}
-TABLES = CLUSTER_TABLES | {
+    "defaults": defaults_table,
+    "cluster_conditions": lambda r: replay_conditions_text(r.cluster),
+    "three_servers": lambda r: prefill_table(r.cluster, THREE_SERVERS),
+    "one_server": lambda r: prefill_table(r.cluster, ONE_SERVER),
+    "memory": lambda r: bytes_table(r.cluster, THREE_SERVERS, "Pages held at the end, MiB", "held_bytes"),
     "conditions": conditions_text,
-    "sglang_conditions": lambda r: replay_conditions_text(r.sglang, sglang_cases.SCENARIOS),
-    "sglang_prefill": sglang_prefill_table,
-    "sglang_verdicts": sglang_verdicts_table,
-    "sglang_saved": lambda r: sglang_bytes_table(r, "Saved, MiB", ["saved_bytes"], 0),
-    "sglang_memory": lambda r: sglang_bytes_table(r, "Pages in RAM + on disk, MiB", ["ram_bytes", "disk_bytes"], 1),
+    "sglang_conditions": lambda r: replay_conditions_text(r.sglang),
+    "sglang_alone": lambda r: prefill_table(r.sglang, SGLANG_ALONE),
+    "sglang_pooled": lambda r: prefill_table(r.sglang, SGLANG_POOLED),
+    "sglang_saved": lambda r: bytes_table(r.sglang, SGLANG_ALONE, "Saved, MiB", "saved_bytes"),
+    "sglang_memory": lambda r: bytes_table(
+        r.sglang, SGLANG_ALONE | SGLANG_POOLED, "Pages in RAM + on disk, MiB", "ram_bytes", "disk_bytes"
+    ),
     "load_conditions": lambda r: load_report.conditions_text(r.load),
     "load_capacity": lambda r: load_report.capacity_table(r.load),
     "load_agents": lambda r: load_report.agents_table(r.load),
@@ -696,94 +646,48 @@ def plot_hit_rate(r: Results) -> Figure:
     return figure
 
 
-def plot_three_servers(r: Results, names: Iterable[str], height: float) -> Figure:
-    # The windows differ more than the systems, so a case that lacks one must not stand beside a complete one.
-    scenarios = {}
-    for scenario in names:
-        systems = cases.THREE_SERVER_SYSTEMS[scenario]
-        samples = {cases.SYSTEMS[system]: r.prefill(scenario, system) for system in systems}
-        most_runs = max(map(len, samples.values()))
-        comparable = {title: runs for title, runs in samples.items() if runs and len(runs) == most_runs}
-        if len(comparable) > 1:
-            scenarios[scenario] = comparable
-
-    figure = plt.figure(figsize=(10, height))
-    for position, (scenario, samples) in enumerate(scenarios.items(), 1):
-        axes = figure.add_subplot((len(scenarios) + 1) // 2, 2, position)
-        draw_bars(axes, scenario.capitalize(), samples, 2)
-        axes.axvline(1, color="black", linestyle=":", linewidth=1)
-        axes.margins(x=0.3)
-    figure.supxlabel("Prefill over the minimum (lower is better)", fontsize=10)
-    return figure
-
-
-def plot_one_server(r: Results) -> Figure:
-    figure, axes = plt.subplots(figsize=(8, 3.8))
-    sizes = {name: each.blocks // each.engine_blocks for name, each in cases.ONE_SERVER.items()}
-    colors = (KVTIER_COLOR, "#d97706", "black", "#059669")
-    for system, color, marker in zip(cases.ONE_SERVER_SYSTEMS, colors, "os^D", strict=True):
-        points = {size: statistics.median(runs) for name, size in sizes.items() if (runs := r.prefill(name, system))}
-        axes.plot(list(points), list(points.values()), color=color, marker=marker, label=cases.SYSTEMS[system])
-    axes.set(xlabel="Size of the tier, in multiples of the engine's cache", xticks=list(sizes.values()), yscale="log")
-    axes.set_ylabel("Prefill over the minimum\n(lower is better)")
-    axes.set_yticks((1, 2, 4, 8, 16), ("1", "2", "4", "8", "16"))
-    axes.minorticks_off()
-    axes.legend(frameon=False)
-    return figure
-
-
 def plot_scoreboard(r: Results) -> Figure:
     """Draw bars from 1 on a logarithmic axis, so that a win and a loss by the same factor are equally long."""
-    figure, axes = plt.subplots(figsize=(10, 5.2))
+    figure, axes = plt.subplots(figsize=(12, 5.2))
     scores = scoreboard(r)
-    for row, score in enumerate(scores):
-        median, verdict = statistics.median(score.ratios), verdict_of(score.ratios)
+    for row, each in enumerate(scores):
+        median, verdict = statistics.median(each.ratios), verdict_of(each.ratios)
         axes.barh(row, median - 1, left=1, color=VERDICT_COLORS[verdict])
-        axes.hlines(row, min(score.ratios), max(score.ratios), color="black", linewidth=1)
-        end = (max(1, *score.ratios), row)
+        axes.hlines(row, min(each.ratios), max(each.ratios), color="black", linewidth=1)
+        end = (max(1, *each.ratios), row)
         axes.annotate(f"{median:.2f} {verdict}", end, xytext=(5, 0), textcoords="offset points", va="center")
-        if row and score.setup != scores[row - 1].setup:
+        if row and each.setup.engine != scores[row - 1].setup.engine:
             axes.axhline(row - 0.5, color=OTHER_COLOR, linewidth=0.5)
 
     rows = range(len(scores))
-    axes.set_yticks(rows, [f"{s.engine}, {s.setup}: {s.model}".replace("`", "") for s in scores])
-    axes.secondary_yaxis("right").set_yticks(rows, [f"vs. {s.peer}".replace("`", "") for s in scores])
-    axes.set(xscale="log", xlim=(0.5, 4.2), ylim=(len(scores) - 0.5, -0.5))
-    axes.set_xticks((0.5, 0.75, 1, 1.5, 2, 3), ("0.5", "0.75", "1", "1.5", "2", "3"))
+    axes.set_yticks(
+        rows, [f"{s.setup.engine}, {s.setup.title}{s.note}: {s.setup.model}".replace("`", "") for s in scores]
+    )
+    axes.secondary_yaxis("right").set_yticks(rows, [f"vs. {s.alternative}".replace("`", "") for s in scores])
+    axes.set(xscale="log", xlim=(0.5, 2), ylim=(len(scores) - 0.5, -0.5))
+    axes.set_xticks((0.5, 0.75, 1, 1.5, 2), ("0.5", "0.75", "1", "1.5", "2"))
     axes.minorticks_off()
     axes.axvline(1, color="black", linewidth=1)
-    figure.suptitle("kvtier's prefill over the best peer's, at equal bytes of pages (lower is better)")
-    caption = (
-        "Token counts, not time; no GPU. Median and range of three parts of an agent trace.\n"
-        "SGLang had twelve concurrent clients."
-    )
-    figure.supxlabel(caption, fontsize=10)
+    figure.suptitle("kvtier's prefill, relative to the best alternative with the same cache size (lower is better)")
+    figure.supxlabel("Token counts, not times; no GPU. Median and range of three runs.", fontsize=10)
     return figure
 
 
-CLUSTER_PLOTS = {
-    "scoreboard": plot_scoreboard,
-    "three-servers": lambda r: plot_three_servers(r, cases.DENSE, height=5.5),
-    "hybrid-models": lambda r: plot_three_servers(r, cases.HYBRID, height=3.2),
-    "one-server": plot_one_server,
-}
-PLOTS = {"peers": plot_peers, "baselines": plot_baselines, "hit-rate": plot_hit_rate}
+PLOTS = {"scoreboard": plot_scoreboard, "peers": plot_peers, "baselines": plot_baselines, "hit-rate": plot_hit_rate}
 
 
 def main() -> None:
     results = Results()
     plt.rcParams.update({"axes.spines.top": False, "axes.spines.right": False, "figure.constrained_layout.use": True})
-    plots = PLOTS | CLUSTER_PLOTS if results.cluster else PLOTS
-    for name, plot in plots.items():
+    for name, plot in PLOTS.items():
         plot(results).savefig(RESULTS / f"{name}.png", dpi=110)
     load_plots.draw(results.load, RESULTS)
 
     def render_table(marker: re.Match[str]) -> str:
-        if marker[1] in CLUSTER_TABLES and not results.cluster:
-            return f"<!-- results: {marker[1]} -->\n<!-- end -->"
         return f"<!-- results: {marker[1]} -->\n\n{TABLES[marker[1]](results)}\n\n<!-- end -->"
 
-    PAGE.write_text(re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", render_table, PAGE.read_text(), flags=re.DOTALL))
+    for page in PAGES:
+        page.write_text(re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", render_table, page.read_text(), flags=re.S))
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import torch
 from engine_vllm_child import BLOCK
 from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker, WrongPageError, managers, specs
 
-from cluster import workload
+from cluster import tool_loops, workload
 from cluster.cases import MODELS, Scenario
 
 
@@ -24,8 +24,6 @@ class _Layer(Layer):
         if self.kind != "mamba":
             return super().config(kv_heads)
         state = {"block_size": BLOCK, "shapes": ((BLOCK, 2 * self.head_size),), "dtypes": (torch.float32,)}
-        if not hasattr(managers.FullAttentionManager, "layer_config"):
-            return specs.MambaSpec(**state, mamba_cache_mode="align")
         return managers.MambaManager.layer_config(specs.MambaSpec(**state), enable_prefix_caching=True)
 
 
@@ -100,7 +98,8 @@ class Engine(SimulatedEngine):
     def __init__(self, scenario: Scenario, directory: Path, connector: dict[str, Any]) -> None:
         """Start the engine. connector has the fields of vLLM's KVTransferConfig that select and configure it."""
         head_size = scenario.page_bytes // BLOCK // 8  # a key and a value, in float32
-        max_tokens = workload.MAX_PROMPT_TOKENS // workload.scale_of(scenario) + 2 * BLOCK
+        max_prompt = tool_loops.MAX_SEQUENCE_TOKENS if scenario.tool_loops else workload.MAX_PROMPT_TOKENS
+        max_tokens = max_prompt // workload.scale_of(scenario) + 2 * BLOCK
         model = write_model(directory, max_tokens, 1, head_size)
 
         options = {
@@ -111,6 +110,8 @@ class Engine(SimulatedEngine):
             "max_num_batched_tokens": MODELS[scenario.model].step_blocks * BLOCK,
         }
         layers = [_Layer(kind, head_size, window=BLOCK) for kind in MODELS[scenario.model].layers]
+        if match_tokens := MODELS[scenario.model].match_tokens:
+            options["prefix_match_unit"] = match_tokens // workload.scale_of(scenario)
         if len(layers) > 1:
             options["disable_hybrid_kv_cache_manager"] = False  # or vLLM may treat windows as full attention
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
-import math
 import time
 from collections import Counter
 from pathlib import Path
@@ -22,10 +21,6 @@ from cluster.workload import Request
 
 STALL_SECONDS = 300
 
-# The share of the window that the other servers handle between a server's last request and its stop. It is the
-# same for every system, so that a slow drain gains nothing from keeping its node for longer.
-LEAVING_SHARE = 0.02
-
 
 class _Servers:
     """The engines, their cache, and the requests in flight."""
@@ -35,7 +30,6 @@ class _Servers:
         self.engines = [self._start_engine(server) for server in range(system.scenario.servers)]
         self.running: dict[int, Any] = {}  # vLLM's requests, by index in the workload
         self.finished_at: dict[int, float] = {}
-        self._routable = len(self.engines)  # that many engines get requests
         self._turns = itertools.count()
         self._homes: dict[int, int] = {}  # by conversation
 
@@ -43,10 +37,6 @@ class _Servers:
         engine = Engine(self.system.scenario, self.system.directory, self.system.connector(server))
         self.system.attach(engine)
         return engine
-
-    def _stop_engine(self, engine: Engine) -> None:
-        self.system.counts.update(self.system.engine_counts(engine))
-        engine.close()
 
     def _finish_one(self) -> None:
         """Step the engines until a request has finished."""
@@ -63,8 +53,8 @@ class _Servers:
 
     def _route(self, request: Request) -> Engine:
         server = self._homes.get(request.conversation) if self.system.scenario.sticky else None
-        if server is None or server >= self._routable:
-            server = self._homes[request.conversation] = next(self._turns) % self._routable
+        if server is None:
+            server = self._homes[request.conversation] = next(self._turns) % len(self.engines)
         return self.engines[server]
 
     def serve(self, requests: list[Request]) -> None:
@@ -81,21 +71,6 @@ class _Servers:
             self._finish_one()
         for engine in self.engines:
             engine.drain()
-
-    def restart(self) -> None:
-        """Restart each server's engine and cache in turn."""
-        for server, engine in enumerate(self.engines):
-            self._stop_engine(engine)
-            self.system.restart(server)
-            self.engines[server] = self._start_engine(server)
-
-    def scale_in(self, meanwhile: list[Request]) -> None:
-        """Drain the last server while the others serve some requests, and then stop it."""
-        self._routable -= 1
-        self.system.start_drain(self._routable)
-        self.serve(meanwhile)
-        self._stop_engine(self.engines.pop())
-        self.system.remove(self._routable)
 
     def totals(self) -> Counter[str]:
         """Return the counts since the start of the warm-up."""
@@ -116,7 +91,7 @@ def run(name: str, scenario: Scenario, requests: list[Request], kvtier: str, dir
 
     Raises:
         TimeoutError: The machine was so slow that it may have changed the counts.
-        RuntimeError: A server, an audit or a drain failed.
+        RuntimeError: A server or an audit failed.
     """
     warm_up, window = requests[: -scenario.requests], requests[-scenario.requests :]
     with contextlib.closing(systems.start(name, scenario, kvtier, directory)) as system:
@@ -125,19 +100,7 @@ def run(name: str, scenario: Scenario, requests: list[Request], kvtier: str, dir
         servers.serve(warm_up)
         uncounted = servers.totals()
         system.details["held_bytes_after_warm_up"] = system.held_bytes()
-
-        served = 0
-        if scenario.event:
-            served = len(window) // 2
-            servers.serve(window[:served])
-            system.details["prefill_tokens_before_event"] = (servers.totals() - uncounted)["prefill_tokens"]
-        if scenario.event == "restart":
-            servers.restart()
-        elif scenario.event == "scale-in":
-            meanwhile = window[served : served + math.ceil(LEAVING_SHARE * len(window))]
-            servers.scale_in(meanwhile)
-            served += len(meanwhile)
-        servers.serve(window[served:])
+        servers.serve(window)
 
         counts = servers.totals()
         system.details.update(system.gauges(), held_bytes=system.held_bytes())

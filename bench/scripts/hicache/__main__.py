@@ -18,6 +18,7 @@ import argparse
 import dataclasses
 import fnmatch
 import gc
+import importlib.metadata
 import itertools
 import json
 import os
@@ -28,11 +29,11 @@ from pathlib import Path
 from typing import Any
 
 import agent_trace
+import mooncake_pool
 import results
-import sglang
 
 from hicache import workload
-from hicache.cases import CASES, MIB, WINDOWS, Scenario, is_kvtier
+from hicache.cases import CASES, MIB, WINDOWS, Scenario, is_kvtier, uses_mooncake
 
 
 def children_cpu_seconds() -> float:
@@ -40,9 +41,15 @@ def children_cpu_seconds() -> float:
     return times.children_user + times.children_system
 
 
+def releases_of(case: str) -> str:
+    """Return the packages and versions that a case measures, apart from kvtier."""
+    packages = ["sglang", mooncake_pool.PACKAGE] if uses_mooncake(case.partition("/")[2]) else ["sglang"]
+    return ", ".join(f"{package} {importlib.metadata.version(package)}" for package in packages)
+
+
 def measure(case: str, scenario: Scenario, window: int, trace: list[dict[str, Any]], kvtier: str) -> dict[str, Any]:
     """Run a case, and return its counts and conditions."""
-    conditions = results.conditions(kvtier) | {"peer": f"sglang {sglang.__version__}"}
+    conditions = results.conditions(kvtier) | {"peer": releases_of(case)}
     started = children_cpu_seconds()
     counts = replay.run(case.partition("/")[2], scenario, workload.build(trace, scenario, window), kvtier)
     cpu_seconds = round(children_cpu_seconds() - started)
@@ -57,7 +64,7 @@ def measure(case: str, scenario: Scenario, window: int, trace: list[dict[str, An
 def is_current(case: str, run: dict[str, Any], build: str) -> bool:
     """Return whether a run has measured the software that is installed now."""
     is_other_build = is_kvtier(case.partition("/")[2]) and run["conditions"]["kvtier"] != build
-    return run["conditions"]["peer"] == f"sglang {sglang.__version__}" and not is_other_build
+    return run["conditions"]["peer"] == releases_of(case) and not is_other_build
 
 
 def record(cases: list[str], windows: list[int], rows: int | None, again: bool, kvtier: str, path: Path) -> None:

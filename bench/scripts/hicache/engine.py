@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import sglang_engine  # isort: split
 
+import functools
 import json
 import multiprocessing
+import os
 import shlex
 from array import array
 from typing import Any, NamedTuple
 
 from launcher import Node
+from mooncake_pool import LEASE_EXPIRED, NO_SPACE, Master, repeat
 from sglang.srt.mem_cache.l2_transfer import L2TransferEngine
 from sglang_engine import PAGE_TOKENS
 from sglang_stamps import StampingModel
-from stores import die_with_parent
+from stores import HOST, die_with_parent
 
 from hicache.cases import MIB, Scenario, is_kvtier
-from hicache.workload import Turn
+from hicache.workload import MAX_PROMPT_BLOCKS, Turn
 
 # A page repeats two tokens that spell its block's ID.
 _FIRST_DIGIT, _RADIX = 10, 20_000
@@ -35,13 +38,21 @@ class Counts(NamedTuple):
     host_bytes: int  # the size of HiCache's pools
 
 
+class Servers(NamedTuple):
+    """What the engines of a run connect to. HiCache uses only the first node's directory, for its files."""
+
+    kvtier: str  # the binary
+    nodes: list[Node]
+    master: Master | None
+
+
 class EngineProcess:
     """An engine that the caller steps. SGLang's state is process-wide, so each needs its own process."""
 
-    def __init__(self, system: str, scenario: Scenario, kvtier: str, node: Node) -> None:
+    def __init__(self, system: str, scenario: Scenario, servers: Servers, index: int) -> None:
         context = multiprocessing.get_context("fork")
         self._pipe, theirs = context.Pipe()
-        self._process = context.Process(target=_serve, args=(theirs, system, scenario, kvtier, node))
+        self._process = context.Process(target=_serve, args=(theirs, system, scenario, servers, index))
         self._process.start()
         theirs.close()
         self.counts, _ = self._receive()
@@ -65,9 +76,9 @@ class EngineProcess:
             raise RuntimeError("the engine has failed; its error is above") from None
 
 
-def _serve(pipe: Any, system: str, scenario: Scenario, kvtier: str, node: Node) -> None:
+def _serve(pipe: Any, system: str, scenario: Scenario, servers: Servers, index: int) -> None:
     die_with_parent()
-    engine = _start(system, scenario, kvtier, node)
+    engine = _start(system, scenario, servers, index)
     model, copies = StampingModel(engine), _HostCopies()
     host_bytes = 0
     if not is_kvtier(system):
@@ -92,11 +103,16 @@ def _serve(pipe: Any, system: str, scenario: Scenario, kvtier: str, node: Node) 
             assert reason["type"] == "length", f"a request has failed: {reason}"
 
 
-def _start(system: str, scenario: Scenario, kvtier: str, node: Node) -> sglang_engine.Engine:
-    common = (kvtier, node, scenario.model, scenario.engine_pages)
+def _start(system: str, scenario: Scenario, servers: Servers, index: int) -> sglang_engine.Engine:
+    os.environ["KVTIER_SOCKET"] = servers.nodes[index % len(servers.nodes)].socket
+    node = servers.nodes[0]  # engines share pages only if they name the same checkpoint, which is in its directory
+    common = (servers.kvtier, node, scenario.model, scenario.engine_pages)
     flags = ["--max-running-requests", str(_RUNNING_REQUESTS)]
     if is_kvtier(system):
         return sglang_engine.start(*common, more=shlex.join(flags), extra={"exclusive": system == "kvtier-exclusive"})
+
+    if servers.master:
+        return _start_with_mooncake(system, scenario, servers.master, common, flags)
 
     if scenario.disk_mib:
         # The engines share the files. Each limits only those that it knows, so each gets the whole size.
@@ -105,6 +121,43 @@ def _start(system: str, scenario: Scenario, kvtier: str, node: Node) -> sglang_e
         flags += ["--hicache-storage-backend", "file", "--hicache-storage-backend-extra-config", json.dumps(files)]
         flags += ["--hicache-storage-prefetch-policy", "wait_complete"]
     return sglang_engine.start(*common, system, scenario.host_bytes / scenario.engines, shlex.join(flags))
+
+
+def _start_with_mooncake(
+    system: str, scenario: Scenario, master: Master, common: tuple[Any, ...], flags: list[str]
+) -> sglang_engine.Engine:
+    """Start an engine with HiCache, which contributes its share of the RAM to Mooncake's pool."""
+    from sglang.srt.mem_cache.storage.mooncake_store.mooncake_store import MooncakeStore
+
+    MooncakeStore._put_batch_zero_copy_impl = _repeating(MooncakeStore._put_batch_zero_copy_impl, NO_SPACE)
+    MooncakeStore._get_batch_zero_copy_impl = _repeating(MooncakeStore._get_batch_zero_copy_impl, LEASE_EXPIRED)
+
+    share = scenario.host_bytes // scenario.engines
+    if system == "mooncake-buffer":
+        # The host buffer is staging, which no system is charged for. At this size, it never holds up a load.
+        policy, host_bytes, segment_bytes = "write_through", scenario.engine_pages * sglang_engine.PAGE_BYTES, share
+        flags = [*flags, "--hicache-host-memory-mode", "buffer_only"]
+    else:
+        # A load passes through the host cache, so that must hold the longest prompt.
+        policy, host_bytes = "write_back", (MAX_PROMPT_BLOCKS + 1) * sglang_engine.PAGE_BYTES
+        segment_bytes = share - host_bytes
+
+    settings = {"local_hostname": HOST, "global_segment_size": segment_bytes, "prefetch_threshold": PAGE_TOKENS}
+    flags = [*flags, "--hicache-storage-backend", "mooncake", "--hicache-storage-prefetch-policy", "wait_complete"]
+    flags += ["--hicache-storage-backend-extra-config", json.dumps(master.client_settings | settings)]
+    return sglang_engine.start(*common, policy, host_bytes, shlex.join(flags))
+
+
+def _repeating(method: Any, error: int) -> Any:
+    """Wrap a batch call of SGLang's Mooncake backend, whose arguments are keys, addresses and sizes."""
+
+    def patient(store: Any, keys: Any, addresses: Any, sizes: Any, *_: Any, **__: Any) -> list[int]:
+        results = repeat(functools.partial(method, store), error, (keys, addresses, sizes))
+        if error in results:
+            os.abort()  # SGLang would only log an exception of this thread, and the run must not count
+        return results
+
+    return patient
 
 
 def _tokens(blocks: list[int]) -> array[int]:

@@ -12,6 +12,7 @@ import contextlib
 import copy
 import ctypes
 import dataclasses
+import functools
 import inspect
 import itertools
 import os
@@ -226,6 +227,16 @@ class _Weights:
 
 def _extend_digest(digest: int, token: int) -> int:
     return zlib.crc32(token.to_bytes(4, "little"), digest)
+
+
+def predict_reply(prompt: Sequence[int], tokens: int) -> list[int]:
+    """Return the first tokens that a SimulatedWorker generates after a prompt."""
+    digest = functools.reduce(_extend_digest, prompt, 0)
+    reply = []
+    for _ in range(tokens):
+        reply.append(digest % 500)
+        digest = _extend_digest(digest, reply[-1])
+    return reply
 
 
 class SimulatedWorker(_Weights):

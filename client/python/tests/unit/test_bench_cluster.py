@@ -100,7 +100,7 @@ def test_public_sessions_give_the_documented_digest(tmp_path: Path) -> None:
 
     assert result.returncode == 0, result.stderr
     digest = hashlib.sha256(gzip.decompress((tmp_path / "out/agent_trace.jsonl.gz").read_bytes())).hexdigest()
-    for page in ("benchmarks.md", "guides/traces.md"):
+    for page in ("benchmark-methods.md", "guides/traces.md"):
         assert digest in (ROOT / "docs" / page).read_text()
 
 
