@@ -55,7 +55,7 @@ each --lifetime to every request. Time saved is shown only with --prefill-rate. 
 are assumptions, and their defaults describe one 8-GPU server. The planner is experimental.
 
 A recording from kvtier trace record has the models' sizes, the nodes and the routing. Any other
-trace in the Mooncake JSON Lines format is replayed for a dense model: Llama 70B, or that of
+trace in the Mooncake JSON Lines format is replayed for a full-attention model: Llama 70B, or that of
 --model-config or --bytes-per-token. A model with sliding windows or recurrent layers needs a
 recording. The exit code is 1 if no size reaches --target-hit-rate.`,
 		Example: `  kvtier capacity --trace prod.jsonl --ram 256GiB,1TiB --nvme 0,8TiB,30TB --html report.html
@@ -85,11 +85,12 @@ recording. The exit code is 1 if no size reaches --target-hit-rate.`,
 		&f.modelConfig,
 		"model-config",
 		"",
-		"a dense model's config.json `file`, instead of --bytes-per-token",
+		"a full-attention model's config.json `file`, instead of --bytes-per-token",
 	)
 	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
 	flags.Var(&f.bytesPerToken, "bytes-per-token",
-		"KV cache size of one token of a dense model, over all layers and ranks; the default yields to a recording")
+		"KV cache size of one token of a full-attention model, over all layers and ranks; "+
+			"the default yields to a recording")
 	flags.IntVar(&f.cfg.Nodes, "nodes", 1, "number of nodes; the default yields to a recording")
 	flags.IntVar(&f.cfg.EngineNodes, "engine-nodes", 0,
 		"how many of the nodes get requests (default: as recorded, or all)")

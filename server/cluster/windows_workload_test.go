@@ -53,7 +53,7 @@ func TestWindowedPrefill(t *testing.T) {
 
 		{name: "three/agents_sticky", traffic: agentTrace, nodes: 3, ramMiB: 15, isSticky: true, overMooncake: 0.90},
 
-		// The bounds above are requirements. Those below are 5 to 10% above the results in docs/benchmarks.md, some
+		// The bounds above are requirements. Those below are 5 to 10% above measured results, some
 		// of which are losses, and only detect regressions.
 		{name: "one/system_prompts", traffic: system, nodes: 1, ramMiB: 30, overMooncake: 0.80},
 		{name: "one/edits", traffic: edits, nodes: 1, ramMiB: 48, overMooncake: 1.05},

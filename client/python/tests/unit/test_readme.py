@@ -1,4 +1,4 @@
-"""Runs the client code of the repository's README."""
+"""Runs the first example of the client's README."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ import kvtier
 
 
 def test_readme_example(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    (code,) = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    readme = (ROOT / "client/python/README.md").read_text()
+    code = re.findall(r"^```python\n(.*?)^```", readme, re.DOTALL | re.MULTILINE)[0]
     (promised_output,) = re.findall(r"print\(.*# (.*\n)", code)
     monkeypatch.setenv("KVTIER_SOCKET", nodes().socket)
 
