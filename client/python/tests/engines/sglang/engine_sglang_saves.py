@@ -594,6 +594,25 @@ def test_recomputed_pages_are_saved_after_a_nan(run: Run, exclusive: bool) -> No
     assert run(scenario, "dense", exclusive) == 40
 
 
+def give_up_evictions_during_their_saves(server: Server) -> None:
+    """Make an eviction wait only until a save has called the node. One that is revoked earlier would end at once."""
+    client, has_called = server.linker._client, threading.Event()
+    reserve, wait_for_saves = client.reserve, exclusive_cache.ExclusiveCache._wait_for_saves
+
+    def signal_and_reserve(*args: Any, **options: Any) -> Any:
+        has_called.set()
+        return reserve(*args, **options)
+
+    def wait_for_call(cache: Any) -> None:
+        wait_for_saves(cache)
+        if cache._leaving:
+            eventually("a save's call", has_called.is_set)
+
+    client.reserve = signal_and_reserve
+    exclusive_cache.ExclusiveCache._wait_for_saves = wait_for_call
+    exclusive_cache._MAX_STEP_WAIT = 0
+
+
 @each_mode
 def test_repeated_save_keeps_the_engine_from_releasing_its_memory(run: Run, exclusive: bool) -> None:
     """SGLang flushes, updates its weights and releases its memory only when it is idle."""
@@ -605,7 +624,7 @@ def test_repeated_save_keeps_the_engine_from_releasing_its_memory(run: Run, excl
         in_parent("freeze")
         before = len(server.saves)
         if exclusive:
-            exclusive_cache._MAX_STEP_WAIT = 0
+            give_up_evictions_during_their_saves(server)
             server.hit(text(3, 240), custom_params=NOT_STORED, settle=False)  # evicts the prompt
         else:
             server.hit(SYSTEM, settle=False)
