@@ -109,7 +109,7 @@ func (s *Service) Append(
 
 		s.appends.Add(1)
 		s.appendedBlocks.Add(int64(len(added)))
-		s.retainBlocks(rec, added)
+		s.retainAppendedLocked(rec, state, added)
 		s.supersedeFlushes(rec, state.chain)
 	} else if len(hashes) > 0 {
 		// An append that only repeats known hashes still goes through the log, because another node

@@ -309,6 +309,10 @@ type sessionState struct {
 	gatheredPriority atomic.Uint32
 	isGathering      atomic.Bool
 
+	// gatheredRetention is the retention that last raised gatheredPriority, and gatheredEpoch the session's epoch then.
+	gatheredRetention *kvtierv1.RetainSession
+	gatheredEpoch     uint64
+
 	committed atomic.Pointer[committedChain] // written under lock, read without it
 }
 
