@@ -233,10 +233,15 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 	// Compare the totals with each tenant's counters.
 	for i, share := range lvl.shares {
 		for step := range stepPolicy {
+			var pinned int64
 			for id := range share.lists[step].All() {
 				b := catalog.index.at(id)
 				assertf(lvl.copyID(b) != 0 && lvl.shareOf(b) == share, "block %d is left in list %d", id, step)
+				if !lvl.evictable(b) {
+					pinned += share.lists[step].BytesOf(id)
+				}
 			}
+			assertf(share.pinnedInLists[step] == pinned, "list %d miscounts its %d pinned bytes", step, pinned)
 		}
 
 		got := counted[i]

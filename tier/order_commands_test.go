@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/ram"
 	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -74,6 +75,7 @@ func openScriptedNode(t *testing.T, d *datadriven.TestData) *scriptedNode {
 
 	policy := option(t, d, "policy", "default")
 	cfg := tier.Config{Peers: n.peer, RAMPolicy: policy, DiskPolicy: policy, FlushDelay: 30 * time.Second}
+	cfg.MaxIndexBytes = option(t, d, "index", int64(0)) * tier.IndexBytesPerBlock(len(ns.Layout.Parts))
 	if d.HasArg("uploads") {
 		cfg.Uploads = tier.UploadWritten
 	}
@@ -85,7 +87,20 @@ func openScriptedNode(t *testing.T, d *datadriven.TestData) *scriptedNode {
 		disks = append(disks, tiertest.NewMap(int64(pages)*4*kib))
 	}
 
-	n.testCache = openCache(t, ns, option(t, d, "ram", int64(1))*mib, cfg, disks...)
+	// By default RAM is one extent, which only one tenant can have.
+	ramMiB := option(t, d, "ram", int64(1))
+	arena, err := ram.Open(t.Context(), ram.Config{
+		BudgetBytes:  ramMiB * mib,
+		ExtentBytes:  option(t, d, "extent", ramMiB) * mib,
+		StagingBytes: -1,
+		MaxPageBytes: 4 * kib,
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { arena.Close() })
+	n.testCache, cfg.Arena = &testCache{t: t, ns: ns, ram: arena}, arena
+	n.start(cfg, disks...)
 	t.Cleanup(func() {
 		for _, lease := range n.leases {
 			lease.Release()
@@ -103,7 +118,7 @@ func (n *scriptedNode) run(line string) {
 	}
 	n.write = tier.ReserveRequest{Engine: n.engines[engine], Handover: c.HasArg("handover")}
 
-	before := n.Metrics().Evictions
+	before := n.Metrics()
 	n.execute(c)
 	time.Sleep(200 * time.Millisecond)
 	synctest.Wait()
@@ -111,13 +126,16 @@ func (n *scriptedNode) run(line string) {
 
 	var caused []string
 	for label, count := range n.Metrics().Evictions {
-		if count > before[label] && c.Cmd != "evict" {
-			caused = append(caused, fmt.Sprintf("%v %s %d", label.Tier, label.Label, count-before[label]))
+		if added := count - before.Evictions[label]; added > 0 && c.Cmd != "evict" {
+			caused = append(caused, fmt.Sprintf("%v %s %d", label.Tier, label.Label, added))
 		}
 	}
 	if len(caused) > 0 {
 		slices.Sort(caused)
 		n.printf("%s evicts: %s", line, strings.Join(caused, ", "))
+	}
+	if skipped := n.Metrics().SkippedWritebacks - before.SkippedWritebacks; skipped > 0 {
+		n.printf("%s skips %d write-backs", line, skipped)
 	}
 }
 
@@ -182,6 +200,9 @@ func (n *scriptedNode) execute(c *scriptCommand) {
 	case "touch":
 		err = n.Touch(read)
 	case "lease":
+		if c.HasArg("every-page") {
+			read.Mode = tier.ModeSet
+		}
 		if n.leases[c.chain] == nil {
 			n.leases[c.chain] = n.fetch(t.Context(), read)
 		}
@@ -227,6 +248,13 @@ func (n *scriptedNode) execute(c *scriptCommand) {
 		for _, hash := range blocks {
 			n.Uploads().EndUploads([]paging.BlockID{{Namespace: n.nsID, Hash: hash}})
 		}
+	case "demote":
+		_, err = n.Demote(n.nsID, blocks, kind)
+	case "switch":
+		ns := *n.ns
+		ns.Tenant = option(t, d, "tenant", n.peer.ns.Tenant)
+		n.ns = &ns
+		n.nsID, err = n.RegisterNamespace(n.ns)
 	case "tenant":
 		n.setLimits(tier.Quota{RAMOnly: option(t, d, "ram-only", false)})
 	case "sleep":
