@@ -7,8 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/discovery"
 	"github.com/kvtier/kvtier/server/node/datadir"
 )
@@ -20,14 +22,24 @@ const recoveryCheckInterval = 5 * time.Second
 //
 // The node does not rejoin by itself, because its replica may be the last copy of changes that the recovery has lost.
 // It serves nothing meanwhile, because no purge can reach it.
+//
+// The old cluster may have a leader again, if its only voter or most of its voters have returned. A recovery that was
+// run by mistake beside a healthy cluster looks alike, so the sizes decide: the old cluster yields unless it has more
+// running nodes. Only its own members decide that, so new nodes join the other once these have stopped serving.
 type missedRecovery struct {
-	found atomic.Pointer[string]
+	found atomic.Pointer[successor]
+}
+
+// successor describes a cluster that was recovered from this node's.
+type successor struct {
+	nodes   int    // how many of them have responded
+	problem string // what has happened, and what the operator must do
 }
 
 // problem returns what has happened and what the operator must do, or "".
 func (r *missedRecovery) problem() string {
-	if problem := r.found.Load(); problem != nil {
-		return *problem
+	if found := r.found.Load(); found != nil {
+		return found.problem
 	}
 	return ""
 }
@@ -40,20 +52,34 @@ func (r *missedRecovery) check() error {
 	return nil
 }
 
-// run tells other nodes whether this one has a leader, and looks for a recovered cluster while it has none, until ctx
-// ends.
+// run tells other nodes whether this one's cluster works, and looks for a recovered cluster while that is in doubt,
+// until ctx ends.
 func (r *missedRecovery) run(ctx context.Context, j *joiner, node *cluster.Node) {
-	// One check without a leader may only have met the node's start or an election.
-	hadLeader := true
+	// A single check in doubt may only have met the node's start or an election.
+	wasInDoubt := false
 	for {
 		_, hasLeader := node.Directory().Leader()
-		node.Mux().SetHasLeader(hasLeader)
-		if hasLeader {
-			r.found.Store(nil) // the old cluster works, so the recovery was a mistake or has been undone
-		} else if !hadLeader && r.problem() == "" {
-			r.search(ctx, j)
+		running, members := countMembers(node)
+		prevailsOver := func(s *successor) bool { return hasLeader && running > s.nodes }
+
+		// A search sees only a few nodes, so it could not show that a larger cluster is outnumbered.
+		mayBeOutnumbered := 2*running <= members && running <= maxConcurrentProbes
+		isInDoubt := !hasLeader || mayBeOutnumbered
+
+		found := r.found.Load()
+		if found == nil && isInDoubt && wasInDoubt {
+			found = findSuccessor(ctx, j, hasLeader)
 		}
-		hadLeader = hasLeader
+		if found != nil && prevailsOver(found) {
+			found = nil // the recovery was a mistake, or has been undone
+		}
+		wasInDoubt = isInDoubt
+
+		previous := r.found.Swap(found)
+		if previous == nil && found != nil {
+			j.log.Error("this node belongs to a former cluster", "problem", found.problem)
+		}
+		node.Mux().SetHasLeader(hasLeader && found == nil)
 
 		select {
 		case <-ctx.Done():
@@ -63,23 +89,42 @@ func (r *missedRecovery) run(ctx context.Context, j *joiner, node *cluster.Node)
 	}
 }
 
-// search asks a few of the known peers for their cluster.
-func (r *missedRecovery) search(ctx context.Context, j *joiner) {
+// countMembers returns how many members of the node's cluster it can reach, including itself, and how many there are.
+func countMembers(node *cluster.Node) (running, members int) {
+	var records []dirstate.Node
+	node.Directory().Read(func(state *dirstate.State) { records = state.Nodes() })
+	for _, record := range records {
+		if record.ID == node.Self() || node.Reachable(record.ID) {
+			running++
+		}
+	}
+	return running, len(records)
+}
+
+// findSuccessor asks a few of the known peers for their cluster. It returns nil if none has been recovered from this
+// node's, or if this node lacks a leader only because it is cut off from a cluster that works.
+func findSuccessor(ctx context.Context, j *joiner, hasLeader bool) *successor {
 	peers := j.probeAll(ctx, j.knownPeers())
 	showsOwnClusterWorks := func(peer probeResult) bool { return peer.Cluster == j.record.Cluster && peer.HasLeader }
-	if slices.ContainsFunc(peers, showsOwnClusterWorks) {
-		return
+	if !hasLeader && slices.ContainsFunc(peers, showsOwnClusterWorks) {
+		return nil
 	}
 
+	// A node may respond at several addresses.
+	var address string
+	nodes := map[ids.NodeID]bool{}
 	for _, peer := range peers {
-		if peer.err != nil || !discovery.Supersedes(peer.Cluster, j.record.Cluster) {
-			continue
+		if peer.err == nil && discovery.Supersedes(peer.Cluster, j.record.Cluster) {
+			nodes[peer.Node] = true
+			address = peer.address
 		}
-		problem := fmt.Sprintf("the cluster was recovered without this node, and continues at %s; do not recover it "+
-			"again: stop this node, remove %s and %s/ from %s, and start it, which keeps its pages",
-			peer.address, datadir.ClusterFile, datadir.RaftDir, j.cfg.Dir)
-		r.found.Store(&problem)
-		j.log.Error("this node belongs to a former cluster", "problem", problem)
-		return
 	}
+	if len(nodes) == 0 {
+		return nil
+	}
+
+	problem := fmt.Sprintf("the cluster was recovered without this node, and continues at %s; do not recover it "+
+		"again: stop this node, remove %s and %s/ from %s, and start it, which keeps its pages",
+		address, datadir.ClusterFile, datadir.RaftDir, j.cfg.Dir)
+	return &successor{nodes: len(nodes), problem: problem}
 }

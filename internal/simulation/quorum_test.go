@@ -219,3 +219,65 @@ func returnAfterRecovery(w *world) {
 	away.forgetCluster()
 	away.start()
 }
+
+// returnAsOnlyVoter recovers a cluster of two from its non-voter. The voter then returns, and elects itself.
+func returnAsOnlyVoter(w *world) {
+	w.form(shape{machines: 2})
+	voter := w.leader()
+	survivor := w.fleet[1-voter.index]
+	bringBack := w.inject(pick(killFault, isolateFault), voter)
+	w.recoverFrom(survivor)
+	w.await("ready", func() error { return survivor.process.checkHealthSays(voter.name) })
+
+	bringBack()
+	w.await("health", func() error { return voter.process.checkHealthSays("remove " + datadir.ClusterFile) })
+	q := w.namespaces[0].newPrompt(turnBlocks)
+	if err := voter.process.save(q, 0, q.blocks, true /* isLocal */); err == nil {
+		w.fail("purge", "%s serves engines, although it knows that no purge can reach it", voter)
+	}
+
+	// The new node is ready only with three voters, so the old one must rejoin first.
+	newcomer := w.addMachine()
+	newcomer.start()
+	w.await("join", func() error {
+		if node := newcomer.process.inside.Cluster.Node(); node == nil || node.ID() != survivor.clusterID() {
+			return fmt.Errorf("%s has not joined the recovered cluster", newcomer)
+		}
+		return nil
+	})
+	voter.process.terminate()
+	voter.forgetCluster()
+	voter.start()
+}
+
+// clusterID returns the ID of a running member's cluster.
+func (m *machine) clusterID() string { return m.process.inside.Cluster.Node().ID() }
+
+// recoverByMistake recovers one node of a cluster that has a quorum, although most of its members are away. The
+// others must keep serving, and a new node must not join the fork.
+func recoverByMistake(w *world) {
+	w.form(shape{machines: 4, hasVoters: true})
+	holder, forked := w.fleet[0], w.fleet[4]
+	var restarts []func()
+	for _, m := range w.fleet[1:4] {
+		restarts = append(restarts, w.inject(killFault, m))
+	}
+	w.recoverFrom(forked)
+	newcomer := w.addMachine()
+	time.Sleep(30 * time.Second)
+	newcomer.start()
+	time.Sleep(15 * time.Second)
+
+	q := w.namespaces[0].newPrompt(turnBlocks)
+	w.expect(holder.process.save(q, 0, q.blocks, true /* isLocal */))
+	if newcomer.process.inside.Cluster.Node() != nil && newcomer.clusterID() == forked.clusterID() {
+		w.fail("purge", "%s has joined the fork, where no purge reaches it", newcomer)
+	}
+
+	forked.process.terminate()
+	forked.forgetCluster()
+	forked.start()
+	for _, restart := range restarts {
+		restart()
+	}
+}

@@ -31,7 +31,7 @@ type Introduction struct {
 	Gossip  string     // its gossip address, host:port; empty while it starts
 	Founder string     // peer address of the node that may create its cluster; see package discovery
 
-	HasLeader bool // the node's cluster works; always false from release 0.4
+	HasLeader bool // the node's cluster works, and has not yielded to a recovered one; always false from release 0.4
 }
 
 // hasLeaderText is sent in the place of Founder for HasLeader. A member of a cluster has no founder, and release 0.4
