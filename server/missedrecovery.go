@@ -66,8 +66,11 @@ func (r *missedRecovery) run(ctx context.Context, j *joiner, node *cluster.Node)
 		mayBeOutnumbered := 2*running <= members && running <= maxConcurrentProbes
 		isInDoubt := !hasLeader || mayBeOutnumbered
 
+		// The recovered cluster may have grown since it was found, so count again before returning to service.
 		found := r.found.Load()
-		if found == nil && isInDoubt && wasInDoubt {
+		mayResume := found != nil && prevailsOver(found)
+		mayHaveMissed := found == nil && isInDoubt && wasInDoubt
+		if mayResume || mayHaveMissed {
 			found = findSuccessor(ctx, j, hasLeader)
 		}
 		if found != nil && prevailsOver(found) {
@@ -124,7 +127,8 @@ func findSuccessor(ctx context.Context, j *joiner, hasLeader bool) *successor {
 	}
 
 	problem := fmt.Sprintf("the cluster was recovered without this node, and continues at %s; do not recover it "+
-		"again: stop this node, remove %s and %s/ from %s, and start it, which keeps its pages",
+		"again: stop this node, remove %s and %s/ from %s, and start it, which keeps its pages; "+
+		"if the recovery was a mistake, stop that cluster instead, and restart this node",
 		address, datadir.ClusterFile, datadir.RaftDir, j.cfg.Dir)
 	return &successor{nodes: len(nodes), problem: problem}
 }
