@@ -8,7 +8,6 @@ SYSTEMS = {
     "write_through": "HiCache, `write_through`",
     "write_back": "HiCache, `write_back`",
     "mooncake-buffer": "HiCache with Mooncake, `buffer_only`",
-    "mooncake-write_back": "HiCache with Mooncake, `write_back`",
     "kvtier": "kvtier",
     "kvtier-exclusive": "kvtier, `exclusive`",
 }
@@ -53,7 +52,7 @@ SCENARIOS = {
 
 # `exclusive` is not meant for disks, or for conversations that move between engines.
 _ALONE = ("write_through", "write_back", "kvtier", "kvtier-exclusive")
-_POOLED = ("write_through", "write_back", "mooncake-buffer", "mooncake-write_back", "kvtier")
+_POOLED = ("write_through", "write_back", "mooncake-buffer", "kvtier")
 SCENARIO_SYSTEMS = {
     "dense": _ALONE,
     "windowed": _ALONE,

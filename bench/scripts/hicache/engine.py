@@ -20,7 +20,7 @@ from sglang_stamps import StampingModel
 from stores import HOST, die_with_parent
 
 from hicache.cases import MIB, Scenario, is_kvtier
-from hicache.workload import MAX_PROMPT_BLOCKS, Turn
+from hicache.workload import Turn
 
 # A page repeats two tokens that spell its block's ID.
 _FIRST_DIGIT, _RADIX = 10, 20_000
@@ -112,7 +112,7 @@ def _start(system: str, scenario: Scenario, servers: Servers, index: int) -> sgl
         return sglang_engine.start(*common, more=shlex.join(flags), extra={"exclusive": system == "kvtier-exclusive"})
 
     if servers.master:
-        return _start_with_mooncake(system, scenario, servers.master, common, flags)
+        return _start_with_mooncake(scenario, servers.master, common, flags)
 
     if scenario.disk_mib:
         # The engines share the files. Each limits only those that it knows, so each gets the whole size.
@@ -124,7 +124,7 @@ def _start(system: str, scenario: Scenario, servers: Servers, index: int) -> sgl
 
 
 def _start_with_mooncake(
-    system: str, scenario: Scenario, master: Master, common: tuple[Any, ...], flags: list[str]
+    scenario: Scenario, master: Master, common: tuple[Any, ...], flags: list[str]
 ) -> sglang_engine.Engine:
     """Start an engine with HiCache, which contributes its share of the RAM to Mooncake's pool."""
     from sglang.srt.mem_cache.storage.mooncake_store.mooncake_store import MooncakeStore
@@ -133,19 +133,14 @@ def _start_with_mooncake(
     MooncakeStore._get_batch_zero_copy_impl = _repeating(MooncakeStore._get_batch_zero_copy_impl, LEASE_EXPIRED)
 
     share = scenario.host_bytes // scenario.engines
-    if system == "mooncake-buffer":
-        # The host buffer is staging, which no system is charged for. At this size, it never holds up a load.
-        policy, host_bytes, segment_bytes = "write_through", scenario.engine_pages * sglang_engine.PAGE_BYTES, share
-        flags = [*flags, "--hicache-host-memory-mode", "buffer_only"]
-    else:
-        # A load passes through the host cache, so that must hold the longest prompt.
-        policy, host_bytes = "write_back", (MAX_PROMPT_BLOCKS + 1) * sglang_engine.PAGE_BYTES
-        segment_bytes = share - host_bytes
-
-    settings = {"local_hostname": HOST, "global_segment_size": segment_bytes, "prefetch_threshold": PAGE_TOKENS}
+    settings = {"local_hostname": HOST, "global_segment_size": share, "prefetch_threshold": PAGE_TOKENS}
     flags = [*flags, "--hicache-storage-backend", "mooncake", "--hicache-storage-prefetch-policy", "wait_complete"]
     flags += ["--hicache-storage-backend-extra-config", json.dumps(master.client_settings | settings)]
-    return sglang_engine.start(*common, policy, host_bytes, shlex.join(flags))
+
+    # The host buffer is staging, which no system is charged for. At this size, it never holds up a load.
+    flags += ["--hicache-host-memory-mode", "buffer_only"]
+    buffer_bytes = scenario.engine_pages * sglang_engine.PAGE_BYTES
+    return sglang_engine.start(*common, "write_through", buffer_bytes, shlex.join(flags))
 
 
 def _repeating(method: Any, error: int) -> Any:
