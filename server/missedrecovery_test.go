@@ -12,7 +12,7 @@ func TestDivergedNodeAsksForNoSecondRecovery(t *testing.T) {
 	t.Parallel()
 	const advice = "do not recover it again"
 	m := &membership{savedDivergence: directory.ErrDiverged}
-	m.recovery.found.Store(new(advice))
+	m.recovery.found.Store(&successor{problem: advice})
 
 	if err := m.checkServing(); err == nil || !strings.Contains(err.Error(), advice) {
 		t.Errorf("got %v, want %q", err, advice)
