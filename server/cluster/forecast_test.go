@@ -75,7 +75,11 @@ func TestLoadFromABusyPeer(t *testing.T) {
 			holder.admit(req, 0)
 			loads.Go(func() { holder.mustLoad(req) })
 		}
-		time.Sleep(hitTime / 2)
+
+		// A forecast needs several complete batches. They share the disk, so the scheduler decides when they end.
+		tc.Eventually(2*hitTime, "the holder to measure its disk", func() bool {
+			return holder.Tiers.Metrics().LoadedPages >= hitBlocks/2
+		})
 
 		// The reader has never read from the holder, but knows its queue.
 		early, late := reader.hit(ownLoads+1, -time.Second), reader.hit(ownLoads+2, time.Minute)
