@@ -78,6 +78,9 @@ def supply_operators(patch: pytest.MonkeyPatch) -> None:
         (torch.ops._C, "init_cpu_memory_env", lambda _: None),
         (torch.ops.vllm, "cpu_gdn_attention_core", run_layer),
         (gdn_attention, "_CPU_GDN_ATTENTION_OPS_REGISTERED", True),
+        # On a CPU with bf16 instructions, vLLM would choose a native convolution, which the wheel also lacks.
+        (torch.cpu, "_is_avx512_bf16_supported", lambda: False),
+        (gdn_attention, "is_arm_bf16", lambda: False),
         (gdn_attention, "causal_conv1d_update_cpu", convolve),
         (gdn_attention.ops, "fused_gdn_gating_cpu", gates),
         (gdn_attention.ops, "chunk_gated_delta_rule_cpu", delta_rule),
