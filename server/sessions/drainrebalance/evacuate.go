@@ -47,7 +47,9 @@ type evacuation struct {
 	cancel   context.CancelFunc
 	ended    chan struct{}
 
-	storeErr error // ends the attempt's uploads; owned by run
+	// Owned by run.
+	storeErr   error         // ends the attempt's uploads
+	mirrorWait time.Duration // how long this attempt and the earlier ones of its plan have waited for mirrors
 
 	mu       sync.Mutex
 	progress *kvtierv1.EvacuateResponse
@@ -86,6 +88,7 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 	attempt := req.GetAttempt()
 	earlierBytes := req.GetEvacuatedBytes()
 	blocks, sessions := newBacklog(), []string(nil)
+	var mirrorWait time.Duration
 	if job != nil {
 		// The driver polls with the same request, so usually the running attempt is the answer. A
 		// replacement gets a higher number, by which the driver recognizes it.
@@ -106,6 +109,7 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 
 		if bytes.Equal(job.plan, req.GetPlan()) {
 			blocks, sessions = job.backlog, job.sessions
+			mirrorWait = job.mirrorWait
 			earlierBytes = max(earlierBytes, evacuatedBytes(job.snapshot()))
 		}
 	}
@@ -134,6 +138,8 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 		ended:    make(chan struct{}),
 		progress: &kvtierv1.EvacuateResponse{Attempt: attempt, EarlierBytes: earlierBytes},
 		targets:  map[ids.NodeID]*target{},
+
+		mirrorWait: mirrorWait,
 	}
 
 	jobCtx, cancel := context.WithCancel(r.ctx)
@@ -375,18 +381,22 @@ func (e *evacuation) upload(ctx context.Context, blocks []unreplicatedBlock) {
 // awaitMirrors waits until the mirrored sessions that involved this node have two copies elsewhere. It describes
 // those that have not, or returns "".
 func (e *evacuation) awaitMirrors(ctx context.Context) string {
-	timeout := min(handoverTimeout, e.timeLeft()/4)
+	// All attempts share one timeout, because a mirror whose pages are lost would hold up each of them.
+	timeout := min(handoverTimeout-e.mirrorWait, e.timeLeft()/4)
 	if len(e.r.newReplicaFinder().up) < 2 {
 		timeout = 0
 	}
 	ctx, cancel := context.WithTimeout(ctx, max(timeout, callTimeout))
 	defer cancel()
 
+	start := time.Now()
 	lagging := slices.Clone(e.sessions)
-	if await(ctx, timeout, func() bool {
+	areComplete := await(ctx, timeout, func() bool {
 		lagging = slices.DeleteFunc(lagging, func(name string) bool { return !e.r.cfg.Sessions.MirrorLags(ctx, name) })
 		return len(lagging) == 0
-	}) {
+	})
+	e.mirrorWait += time.Since(start)
+	if areComplete {
 		return ""
 	}
 	return units.Count(len(lagging), "mirrored session") + " may lack a second copy"

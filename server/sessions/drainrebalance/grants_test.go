@@ -160,6 +160,28 @@ func TestDrainFailsWithUnplacedGrants(t *testing.T) {
 	}
 }
 
+// A power loss can destroy both a granted block and a mirrored one. The grant then fails several attempts, and the drain
+// must not wait for the mirror in each: it would outlast waitForPlanState.
+func TestDrainWaitsForALostMirrorOnce(t *testing.T) {
+	testutil.SkipIfShort(t)
+	t.Parallel()
+	withGrants(t, 3, 4, func(t *testing.T, drained *testNode, peers []*testNode) {
+		drained.grant(2, 1)
+		drained.createEvicted("a", 3, 4)
+		open := &kvtierv1.OpenSessionRequest{
+			Session: "a", Tenant: "t", NamespaceId: drained.tc.NamespaceID[:], Mirror: true,
+		}
+		if _, err := drained.sessionService.Open(t.Context(), open); err != nil {
+			t.Fatal(err)
+		}
+
+		reason := peers[0].waitForPlanState(peers[0].startDrain(drained, nil), planFailed).GetReason()
+		if !strings.Contains(reason, "1 granted block") || !strings.Contains(reason, "1 mirrored session") {
+			t.Errorf("the drain reports %q, want both the grant and the mirror", reason)
+		}
+	})
+}
+
 // A busy node confirms its grants for the last time at the deadline. If it is the leader, its successor ends the drain
 // well after that.
 func TestBriefRefusalOfGrantsDoesNotFailADrain(t *testing.T) {
