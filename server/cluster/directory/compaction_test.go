@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -73,6 +74,43 @@ func TestRestartedFollowerNeedsNoSnapshot(t *testing.T) {
 		if snapshots, _ := tc.disk(follower).snapshots.List(); len(snapshots) > 0 {
 			t.Error("the follower was sent a snapshot")
 		}
+	})
+}
+
+// A deposed leader's uncommitted entries reach beyond the snapshot that replaces them. It still catches up.
+func TestSnapshotReplacesALongerLog(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc := newClusterOnDisk(t, 3) // Raft does not empty a log in memory
+		deposed := tc.leader(t, 5*time.Second)
+		others := []ids.NodeID{nodeAfter(deposed), nodeAfter(nodeAfter(deposed))}
+		cutOff := func(down bool) {
+			for _, id := range others {
+				tc.setLinkDown(deposed, id, down)
+			}
+		}
+
+		cutOff(true)
+		old := tc.node(deposed).current.Load().raft
+		for range 500 {
+			old.Barrier(0)
+		}
+		for n := range uint64(5) {
+			tc.propose(t, others[0], statetest.Join(statetest.NodeID(50), n+1, "n"), 10*time.Second)
+		}
+		time.Sleep(time.Second) // for both to apply them
+		for _, id := range others {
+			tc.compactAll(t, id)
+			tc.kill(t, id) // a restart empties the log's cache
+			tc.start(t, id, joinExisting)
+		}
+		tc.propose(t, others[0], statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
+		if last := tc.node(others[0]).current.Load().raft.LastIndex(); last >= old.LastIndex() {
+			t.Fatalf("the deposed leader has %d entries, want more than %d", old.LastIndex(), last)
+		}
+
+		cutOff(false)
+		tc.awaitSameState(t, 30*time.Second)
 	})
 }
 
