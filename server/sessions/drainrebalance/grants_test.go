@@ -160,8 +160,8 @@ func TestDrainFailsWithUnplacedGrants(t *testing.T) {
 	}
 }
 
-// A power loss can destroy both a granted block and a mirrored one. The grant then fails several attempts, and the drain
-// must not wait for the mirror in each: it would outlast waitForPlanState.
+// A power loss can destroy both a granted block and a mirrored one. The grant then fails several attempts, and the
+// drain must not wait for the mirror in each: it would outlast waitForPlanState.
 func TestDrainWaitsForALostMirrorOnce(t *testing.T) {
 	testutil.SkipIfShort(t)
 	t.Parallel()
