@@ -315,15 +315,13 @@ func (h *Hierarchy) refetchLocked(r *refetch) (failure paging.Reason) {
 	parts := r.ns.attentionParts()
 	for r.arrived < len(r.hashes) && failure == paging.ReasonNone {
 		var read int
-		read, failure = h.refetchWindowLocked(r, r.arrived, parts, true /* windowed */)
+		read, failure = h.refetchWindowLocked(r, r.arrived, len(r.hashes), parts, true /* windowed */)
 		r.arrived += read
 	}
 
-	// The chain may end in the middle of a prompt, where no node has kept the sliding-window pages.
 	if parts != r.ns.allParts {
-		if _, reason := h.refetchWindowLocked(r, 0, r.ns.windowedParts, false /* windowed */); !isAbsent(reason) {
-			failure = cmp.Or(failure, reason)
-		}
+		trailingFailure := h.refetchTrailingPartsLocked(r)
+		failure = cmp.Or(failure, trailingFailure)
 	}
 	if r.ns.successor != nil || h.lifecycle.closed {
 		return paging.ReasonNone // after a purge or a shutdown, nothing relies on the blocks
@@ -331,17 +329,37 @@ func (h *Hierarchy) refetchLocked(r *refetch) (failure paging.Reason) {
 	return failure
 }
 
-// refetchWindowLocked fetches r's blocks from index first without the lock, and gives them their settings before it
+// refetchTrailingPartsLocked reads the latest sliding window or state at which a hit can end. It returns why a read has
+// failed. Absent pages are no failure: the chain may end in the middle of a prompt, where no node has kept them.
+func (h *Hierarchy) refetchTrailingPartsLocked(r *refetch) (failure paging.Reason) {
+	for end := len(r.hashes); end > 0; {
+		read, reason := h.refetchWindowLocked(r, 0, end, r.ns.windowedParts, false /* windowed */)
+		if !isAbsent(reason) {
+			failure = cmp.Or(failure, reason)
+		}
+
+		// A fetch of these parts alone may end within a larger page of full attention. No hit can end there, so look
+		// for an earlier window.
+		overhang := (r.position + read) % r.ns.prefixStep
+		if overhang == 0 {
+			break
+		}
+		end = read - overhang
+	}
+	return failure
+}
+
+// refetchWindowLocked fetches r's blocks in [first, end) without the lock, and gives them their settings before it
 // unpins them. It returns how many have arrived and, if others have missed, the reason.
 //
 //nolint:contextcheck,nolintlint // a refetch outlives the call that has queued it
 func (h *Hierarchy) refetchWindowLocked(
-	r *refetch, first int, parts paging.PartSet, windowed bool,
+	r *refetch, first, end int, parts paging.PartSet, windowed bool,
 ) (read int, failure paging.Reason) {
 	h.mu.Unlock()
 	defer h.mu.Lock()
 
-	n, hashes := r.ns, r.hashes[first:]
+	n, hashes := r.ns, r.hashes[first:end]
 	ctx, cancel := context.WithTimeout(h.lifecycle.requestCtx, refetchTimeout)
 	defer cancel()
 	pinned, err := h.Fetch(ctx, FetchRequest{

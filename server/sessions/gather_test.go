@@ -211,6 +211,37 @@ func TestMirrorLagsUntilTheLastStateArrives(t *testing.T) {
 	})
 }
 
+// The last window has lost a page. The latest whole one ends within a page of full attention, where no hit can end.
+func TestGatherFallsBackToAUsableWindow(t *testing.T) {
+	t.Parallel()
+	twoPageSizes := func(tc *testCluster) {
+		tc.Namespace = tiertest.WindowModels[2].Namespace()
+		tc.NamespaceID = tc.Namespace.ID()
+	}
+	withCluster(t, 2, twoPageSizes, func(t *testing.T, tc *testCluster) {
+		holder, owner, hashes := tc.Nodes[0], tc.Nodes[1], chain(chainA, 0, 8)
+		holder.Save(tier.ReserveRequest{Hashes: hashes, Parts: paging.PartsOf(1), Local: true}, clustertest.Page)
+		holder.Save(tier.ReserveRequest{Hashes: hashes[:5], Parts: paging.PartsOf(0), Local: true}, clustertest.Page)
+		owner.mustOpen("s", nil)
+		if _, err := owner.append("s", 0, hashes); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(3 * time.Second) // for the claims
+
+		owner.mustRetain("s", 90)
+		time.Sleep(5 * time.Second)
+		held, _, err := owner.Tiers.StoredParts(tc.NamespaceID, hashes, paging.PartSet{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		layout := &tc.Namespace.Layout
+		usable := layout.UsablePrefix(0, len(held), layout.AllParts(), func(i int) paging.PartSet { return held[i] })
+		if usable != 4 {
+			t.Errorf("the owner has %d usable blocks, want 4; its parts are %v", usable, held)
+		}
+	})
+}
+
 // The adapters close and reopen a session whose history was edited.
 func TestGatherEndsWithItsSession(t *testing.T) {
 	t.Parallel()
