@@ -90,6 +90,33 @@ func TestAppendGetsAPriorityThatTheReplicaLacks(t *testing.T) {
 	})
 }
 
+// A script that removes a node takes ErrNotFound as success.
+func TestUnknownNodeIsReportedOnlyByACurrentReplica(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		restarted, other := tc.Nodes[1], tc.Nodes[2].svc.cfg.Self.String()
+		restarted.Crash()
+		tc.Net.Isolate(restarted.Index, len(tc.Nodes), true)
+		restarted.Start()
+		if _, err := restarted.svc.FindNode(t.Context(), other); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("a member, before the log is replayed: got %v, want ErrUnavailable", err)
+		}
+
+		// The replica is still empty when this call begins.
+		tc.Net.Heal()
+		tc.Eventually(time.Minute, "the member to be found", func() bool {
+			_, err := restarted.svc.FindNode(t.Context(), other)
+			if errors.Is(err, paging.ErrNotFound) {
+				t.Fatal(err)
+			}
+			return err == nil
+		})
+		if _, err := restarted.svc.FindNode(t.Context(), "nobody"); !errors.Is(err, paging.ErrNotFound) {
+			t.Errorf("an unknown name: got %v, want ErrNotFound", err)
+		}
+	})
+}
+
 // setLeaderTargetCut cuts or restores the link between nodes 0 and 2.
 func setLeaderTargetCut(tc *testCluster, isCut bool) {
 	tc.Net.SetCut(0, 2, isCut)
