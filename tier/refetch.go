@@ -332,7 +332,8 @@ func (h *Hierarchy) refetchLocked(r *refetch) (failure paging.Reason) {
 // refetchTrailingPartsLocked reads the latest sliding window or state at which a hit can end. It returns why a read has
 // failed. Absent pages are no failure: the chain may end in the middle of a prompt, where no node has kept them.
 func (h *Hierarchy) refetchTrailingPartsLocked(r *refetch) (failure paging.Reason) {
-	for end := len(r.hashes); end > 0; {
+	// No hit reaches beyond the first block whose full attention is missing.
+	for end := r.arrived; end > 0; {
 		read, reason := h.refetchWindowLocked(r, 0, end, r.ns.windowedParts, false /* windowed */)
 		if !isAbsent(reason) {
 			failure = cmp.Or(failure, reason)

@@ -243,6 +243,8 @@ func (m *migrator) findMissingIn(
 	// lacks.
 	all := ns.Layout.AllParts()
 	trailing := ns.Layout.TrailingParts()
+	end := first + len(hashes)
+	usableEnd := end - end%ns.Layout.PrefixStep() // where the longest hit ends, and so its window
 	localParts := make([]paging.PartSet, len(hashes))
 	lookup := m.tier.StoredParts
 	if skipUnreadable {
@@ -260,7 +262,7 @@ func (m *migrator) findMissingIn(
 		case !trailing.IsEmpty():
 			// Window pages and states are stored apart from the rest of their block, so another node may
 			// have just those, or all but those.
-			parts = parts.Union(ns.Layout.NeededParts(first+len(hashes), first+i, all))
+			parts = parts.Union(ns.Layout.NeededParts(usableEnd, first+i, all))
 		}
 		missing.blocks[i] = cluster.Block{Namespace: ns, Hash: hashes[i], Parts: parts, Position: uint32(first + i)}
 	})

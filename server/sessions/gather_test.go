@@ -211,34 +211,89 @@ func TestMirrorLagsUntilTheLastStateArrives(t *testing.T) {
 	})
 }
 
+// withWindowModel runs a test on three nodes. Part 0 of the model is its window or state, and part 1 full attention.
+func withWindowModel(t *testing.T, ns *paging.Namespace, test func(t *testing.T, tc *testCluster)) {
+	t.Helper()
+	withCluster(t, 3, func(tc *testCluster) { tc.Namespace, tc.NamespaceID = ns, ns.ID() }, test)
+}
+
+// savePart stores one part of the blocks [first, end) of chainA.
+func (m *testNode) savePart(part, first, end int) {
+	req := tier.ReserveRequest{Hashes: chain(chainA, first, end-first), FirstBlock: first, Local: true}
+	req.Parts = paging.PartsOf(part)
+	m.Save(req, clustertest.Page)
+}
+
+// openWithChain opens the session "s" with the given blocks, and waits until the directory lists all stored pages.
+func (m *testNode) openWithChain(hashes []paging.BlockHash) {
+	m.mustOpen("s", nil)
+	if _, err := m.append("s", 0, hashes); err != nil {
+		m.tc.T.Fatal(err)
+	}
+	time.Sleep(3 * time.Second)
+}
+
+// expectUsable checks the length of the hit that the node's own pages allow.
+func (m *testNode) expectUsable(hashes []paging.BlockHash, want int) {
+	m.tc.T.Helper()
+	held, _, err := m.Tiers.StoredParts(m.tc.NamespaceID, hashes, paging.PartSet{})
+	if err != nil {
+		m.tc.T.Fatal(err)
+	}
+	layout := &m.tc.Namespace.Layout
+	usable := layout.UsablePrefix(0, len(held), layout.AllParts(), func(i int) paging.PartSet { return held[i] })
+	if usable != want {
+		m.tc.T.Errorf("the node has %d usable blocks, want %d; its parts are %v", usable, want, held)
+	}
+}
+
 // The last window has lost a page. The latest whole one ends within a page of full attention, where no hit can end.
 func TestGatherFallsBackToAUsableWindow(t *testing.T) {
 	t.Parallel()
-	twoPageSizes := func(tc *testCluster) {
-		tc.Namespace = tiertest.WindowModels[2].Namespace()
-		tc.NamespaceID = tc.Namespace.ID()
-	}
-	withCluster(t, 2, twoPageSizes, func(t *testing.T, tc *testCluster) {
+	withWindowModel(t, tiertest.WindowModels[2].Namespace(), func(t *testing.T, tc *testCluster) {
 		holder, owner, hashes := tc.Nodes[0], tc.Nodes[1], chain(chainA, 0, 8)
-		holder.Save(tier.ReserveRequest{Hashes: hashes, Parts: paging.PartsOf(1), Local: true}, clustertest.Page)
-		holder.Save(tier.ReserveRequest{Hashes: hashes[:5], Parts: paging.PartsOf(0), Local: true}, clustertest.Page)
-		owner.mustOpen("s", nil)
-		if _, err := owner.append("s", 0, hashes); err != nil {
-			t.Fatal(err)
-		}
-		time.Sleep(3 * time.Second) // for the claims
+		holder.savePart(1, 0, 8)
+		holder.savePart(0, 0, 5)
+		owner.openWithChain(hashes)
 
 		owner.mustRetain("s", 90)
 		time.Sleep(5 * time.Second)
-		held, _, err := owner.Tiers.StoredParts(tc.NamespaceID, hashes, paging.PartSet{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		layout := &tc.Namespace.Layout
-		usable := layout.UsablePrefix(0, len(held), layout.AllParts(), func(i int) paging.PartSet { return held[i] })
-		if usable != 4 {
-			t.Errorf("the owner has %d usable blocks, want 4; its parts are %v", usable, held)
-		}
+		owner.expectUsable(hashes, 4)
+	})
+}
+
+// The directory still lists a block that is lost, so the read finds the gap only when it gets there.
+func TestGatherTakesTheWindowBeforeAGap(t *testing.T) {
+	t.Parallel()
+	withWindowModel(t, tiertest.WindowModels[0].Namespace(), func(t *testing.T, tc *testCluster) {
+		holder, lost, owner, hashes := tc.Nodes[0], tc.Nodes[2], tc.Nodes[1], chain(chainA, 0, 12)
+		holder.savePart(1, 0, 6)
+		lost.savePart(1, 6, 7)
+		holder.savePart(1, 7, 12)
+		holder.savePart(0, 0, 4)
+		holder.savePart(0, 8, 12)
+		owner.openWithChain(hashes)
+
+		lost.Crash()
+		owner.mustRetain("s", 90)
+		time.Sleep(2 * time.Minute)
+		owner.expectUsable(hashes, 4)
+	})
+}
+
+// The chain ends within a page of full attention, and a third node has the window that a hit needs.
+func TestMigrationCopiesTheLastUsableWindow(t *testing.T) {
+	t.Parallel()
+	ns := tiertest.WindowModels[2].Namespace()
+	ns.Layout.Parts[0].LastBlocks = 3 // so that the window starts with a block of which the owner has a page
+	withWindowModel(t, ns, func(t *testing.T, tc *testCluster) {
+		holder, owner, target, hashes := tc.Nodes[0], tc.Nodes[1], tc.Nodes[2], chain(chainA, 0, 9)
+		owner.savePart(1, 0, 8)
+		holder.savePart(0, 4, 8)
+		owner.openWithChain(hashes)
+
+		owner.mustMigrate("s", target)
+		target.expectUsable(hashes, 8)
 	})
 }
 
