@@ -285,7 +285,7 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 
 	var owner *ids.NodeID
 	if req.GetNode() != "" {
-		id, err := s.FindNode(ctx, req.GetNode())
+		id, err := s.FindNode(req.GetNode())
 		if err != nil {
 			return nil, err
 		}
@@ -361,31 +361,20 @@ func firstSessions(found []*dirstate.Session, limit int) []*dirstate.Session {
 	return found[:min(limit, len(found))]
 }
 
-// FindNode resolves a node name or an ID prefix of at least 4 hex digits.
-//
-// It returns paging.ErrNotFound if the cluster has no such node, and paging.ErrInvalid if several nodes match. It
-// returns paging.ErrUnavailable if the local replica lacks the node and cannot be confirmed as current.
-func (s *Service) FindNode(ctx context.Context, name string) (ids.NodeID, error) {
+// FindNode resolves a node name or an ID prefix of at least 4 hex digits. It returns paging.ErrInvalid if several
+// nodes match. If none does, it returns paging.ErrNotFound, or paging.ErrUnavailable if the local replica is behind.
+func (s *Service) FindNode(name string) (ids.NodeID, error) {
 	if err := s.checkReady(); err != nil {
 		return ids.NodeID{}, err
 	}
-	id, err := s.findNodeInReplica(name)
-	if !errors.Is(err, paging.ErrNotFound) {
-		return id, err
+
+	// Check this before the read, because the replica may catch up in between. A barrier would give certainty, but
+	// read-only clients could then write to the log.
+	staleReason := s.directory().StaleReason()
+	if staleReason == "" && !s.isCaughtUp() {
+		staleReason = "its directory replica has not caught up yet"
 	}
 
-	// The replica may lag, or still be empty. A script would take ErrNotFound as proof that the node has been removed.
-	ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
-	defer cancel()
-	if err := s.directory().Barrier(ctx); err != nil {
-		return ids.NodeID{}, fmt.Errorf("node %q is not in the local directory replica, which may be behind (%w); "+
-			"ask another node, or see kvtier status: %w", name, err, paging.ErrUnavailable)
-	}
-	return s.findNodeInReplica(name)
-}
-
-// findNodeInReplica is FindNode for the local replica as it is.
-func (s *Service) findNodeInReplica(name string) (ids.NodeID, error) {
 	var found []dirstate.Node
 	var known []string
 	s.directory().Read(func(dir *dirstate.State) {
@@ -403,6 +392,11 @@ func (s *Service) findNodeInReplica(name string) (ids.NodeID, error) {
 
 	switch len(found) {
 	case 0:
+		// A script would take ErrNotFound as proof that the node has been removed.
+		if staleReason != "" {
+			return ids.NodeID{}, fmt.Errorf("this node does not know node %q, but %s; ask another node: %w",
+				name, staleReason, paging.ErrUnavailable)
+		}
 		return ids.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w",
 			name, strings.Join(known, ", "), paging.ErrNotFound)
 	case 1:

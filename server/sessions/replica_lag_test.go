@@ -98,21 +98,28 @@ func TestUnknownNodeIsReportedOnlyByACurrentReplica(t *testing.T) {
 		restarted.Crash()
 		tc.Net.Isolate(restarted.Index, len(tc.Nodes), true)
 		restarted.Start()
-		if _, err := restarted.svc.FindNode(t.Context(), other); !errors.Is(err, paging.ErrUnavailable) {
+		if _, err := restarted.svc.FindNode(other); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("a member, before the log is replayed: got %v, want ErrUnavailable", err)
 		}
 
-		// The replica is still empty when this call begins.
 		tc.Net.Heal()
 		tc.Eventually(time.Minute, "the member to be found", func() bool {
-			_, err := restarted.svc.FindNode(t.Context(), other)
+			_, err := restarted.svc.FindNode(other)
 			if errors.Is(err, paging.ErrNotFound) {
 				t.Fatal(err)
 			}
 			return err == nil
 		})
-		if _, err := restarted.svc.FindNode(t.Context(), "nobody"); !errors.Is(err, paging.ErrNotFound) {
-			t.Errorf("an unknown name: got %v, want ErrNotFound", err)
+		tc.Eventually(time.Minute, "an unknown name to be reported", func() bool {
+			_, err := restarted.svc.FindNode("nobody")
+			return errors.Is(err, paging.ErrNotFound)
+		})
+
+		// Once it is cut off again, it would not hear of a new member.
+		tc.Net.Isolate(restarted.Index, len(tc.Nodes), true)
+		time.Sleep(10 * time.Second)
+		if _, err := restarted.svc.FindNode("nobody"); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("an unknown name, while cut off: got %v, want ErrUnavailable", err)
 		}
 	})
 }

@@ -29,7 +29,7 @@ func (s *Service) Migrate(
 		return err
 	}
 
-	to, err := s.FindNode(ctx, req.GetTo())
+	to, err := s.FindNode(req.GetTo())
 	var source ids.NodeID
 	var plan *kvtierv1.MigrationPlan
 	if err == nil {

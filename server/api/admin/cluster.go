@@ -64,7 +64,7 @@ func (s *Service) RemoveNode(
 	if err != nil {
 		return nil, err
 	}
-	id, err := s.Sessions.FindNode(ctx, req.GetNode())
+	id, err := s.Sessions.FindNode(req.GetNode())
 	if err != nil {
 		return nil, err
 	}

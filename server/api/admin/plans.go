@@ -52,7 +52,7 @@ func (s *Service) drain(
 		return err
 	}
 
-	node, err := s.Sessions.FindNode(ctx, req.GetNode())
+	node, err := s.Sessions.FindNode(req.GetNode())
 	if err != nil {
 		return err
 	}
@@ -124,7 +124,7 @@ func (s *Service) UndrainNode(
 		return nil, err
 	}
 
-	node, err := s.Sessions.FindNode(ctx, req.GetNode())
+	node, err := s.Sessions.FindNode(req.GetNode())
 	if err != nil {
 		return nil, err
 	}
@@ -174,7 +174,7 @@ func (s *Service) GetPlan(ctx context.Context, req *kvtierv1.GetPlanRequest) (*k
 		return nil, err
 	}
 	if req.GetNode() != "" {
-		node, err := s.Sessions.FindNode(ctx, req.GetNode())
+		node, err := s.Sessions.FindNode(req.GetNode())
 		if err != nil {
 			return nil, err
 		}
