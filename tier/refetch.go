@@ -139,8 +139,10 @@ func (h *Hierarchy) startGather(
 	for i := range hashes {
 		h.mu.maybeYield(2 * lookupCost)
 		missing := n.spec.Layout.NeededParts(first+len(hashes), first+i, n.attentionParts())
+
+		// A disk counts as unreadable until a read succeeds, and on a quiet node nobody else would try one.
 		if b := h.catalog.index.find(n, &hashes[i]); b != nil {
-			missing = missing.Minus(h.catalog.storedParts(b))
+			missing = missing.Minus(h.catalog.readableParts(b))
 		}
 		if !missing.IsEmpty() {
 			r.arrived = min(r.arrived, i)

@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"context"
 	"errors"
 	"testing"
 	"time"
@@ -9,6 +10,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -126,6 +128,36 @@ func TestMirrorLagsUntilALostBlockIsSavedAgain(t *testing.T) {
 		owner.writeAndAppend("s", chainA, 30, 11)
 		if got := owner.awaitMirror(followedBlocks + 1).countOwned(); got != followedBlocks+1 {
 			t.Errorf("the backup has %d blocks", got)
+		}
+	})
+}
+
+// A disk counts as unreadable until a read succeeds. On a quiet node, only the mirror would try one.
+func TestMirrorResumesAfterADiskRecovers(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		owner, hashes := tc.Nodes[0], chain(chainA, 0, 10)
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, len(hashes))
+		if _, err := owner.Tiers.Demote(tc.NamespaceID, hashes, paging.TierRAM); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(10 * time.Second) // for the write-back
+
+		owner.FaultyDisk.SetLoad(func(context.Context, storage.Page) error { return paging.ErrUnavailable })
+		pinned, err := owner.Tiers.Fetch(t.Context(), tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
+		if err != nil {
+			t.Fatal(err)
+		}
+		pinned.Release()
+		if pinned.UsableBlocks > 0 {
+			t.Fatalf("test setup: %d blocks are still in RAM", pinned.UsableBlocks)
+		}
+		owner.FaultyDisk.SetLoad(nil)
+
+		owner.mustOpen("s", withMirror)
+		if backup := owner.awaitMirror(10); backup.countOwned() != len(hashes) {
+			t.Errorf("the backup has %d blocks", backup.countOwned())
 		}
 	})
 }
