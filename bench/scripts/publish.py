@@ -58,7 +58,6 @@ SETUPS = (
     Setup("vLLM", "3 servers, sticky", FULL, "sticky", "simple"),
     Setup("vLLM", "1 server", FULL, "one-server", "simple"),
     Setup("vLLM", "1 server, tool loops", RECURRENT, "tool-loops", "simple"),
-    Setup("vLLM", "1 server, full disks", FULL, "full-disks", "mooncake-ssd"),
     Setup("SGLang", "1 engine", FULL, "dense", "write_through"),
     Setup("SGLang", "1 engine", WINDOWED, "windowed", "write_through"),
     Setup("SGLang", "1 engine", RECURRENT, "recurrent", "write_through"),
@@ -575,8 +574,6 @@ TABLES: dict[str, Callable[[Results], str]] = {
         r.sglang, SGLANG_ALONE | SGLANG_POOLED, "Pages in RAM + on disk, MiB", "ram_bytes", "disk_bytes"
     ),
     "load_conditions": lambda r: load_report.conditions_text(r.load),
-    "load_capacity": lambda r: load_report.capacity_table(r.load),
-    "load_agents": lambda r: load_report.agents_table(r.load),
     "load_hits": lambda r: load_report.hits_table(r.load),
     "sessions_conditions": sessions_conditions_text,
     "session_ids": session_ids_table,

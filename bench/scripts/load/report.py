@@ -75,8 +75,7 @@ def conditions_text(runs: Runs) -> str:
     lag = max((run["lag"] for run in runs.values()), default=0)
     return (
         f"Simulated on {values('date')} with build `{values('kvtier', 'kvtier')}`, on {values('cpus')} CPUs."
-        f" Each case ran once.\nThe agents' workload: {values('workload')}."
-        f" The machine was behind for at most {lag:.1%} of a run."
+        f" Each case ran once.\nThe machine was behind for at most {lag:.1%} of a run."
     )
 
 
