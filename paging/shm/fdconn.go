@@ -245,6 +245,12 @@ func (c *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
 // A protocol violation returns ErrInvalid once. The client may still be reading memory, so call
 // Wait again; it then waits for the hangup without reading.
 func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
+	// The kernel can report a hangup while the client's last frames are still queued: as a reset if
+	// the client left a frame unread, or as EOF if it sent and closed during the read. A lost done
+	// frame would pin the client's pages until its process exits. So the wait ends only at an EOF
+	// that is read after the hangup was seen.
+	sawHangup := false
+
 	for !c.protocolViolated {
 		f, fds, err := c.recv(ctx)
 
@@ -272,11 +278,16 @@ func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
 		// What remains is a hangup, an acknowledgement, an I/O error or a protocol violation.
 		closeAll(ctx, fds)
 		switch {
-		case errors.Is(err, paging.ErrClosed) && !errors.Is(err, net.ErrClosed):
+		case errors.Is(err, unix.ECONNRESET): // reported only once
+			continue
+		case errors.Is(err, io.EOF) && sawHangup:
+			return nil
+		case errors.Is(err, io.EOF):
 			// EOF can also be an empty packet or a half-close, after which the client may still
 			// read memory.
-			if c.peerHungUp() {
-				return nil
+			sawHangup = c.peerHungUp()
+			if sawHangup {
+				continue
 			}
 			err = fmt.Errorf("%w: the client half-closed the fd socket", paging.ErrInvalid)
 		case err == nil:

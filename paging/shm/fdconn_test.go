@@ -496,3 +496,20 @@ func TestCloseKeepsTheSuccessor(t *testing.T) {
 	requireNoError(t, err)
 	c.Close()
 }
+
+// A client may finish without having read the daemon's last frame. The kernel then reports a reset to the daemon
+// before it delivers the client's last frames, which must still count.
+func TestFinishWithUnreadFrames(t *testing.T) {
+	daemon, client := connectedPair(t)
+	var unmapped []paging.ExtentID
+	daemon.OnUnmapped = func(id paging.ExtentID) { unmapped = append(unmapped, id) }
+
+	requireNoError(t, daemon.SendUnmap(t.Context(), 2))
+	requireNoError(t, client.SendUnmapped(t.Context(), 1))
+	requireNoError(t, client.Finish(t.Context()))
+
+	requireNoError(t, daemon.Wait(t.Context(), nil))
+	if !daemon.Finished() || len(unmapped) != 1 {
+		t.Errorf("finished: %t, unmapped extents: %v; want true and [1]", daemon.Finished(), unmapped)
+	}
+}
