@@ -21,11 +21,25 @@ import (
 // TestMain runs the tests or, in a child process, one of the childPrograms.
 func TestMain(m *testing.M) {
 	if child := os.Getenv("KVTIER_SHM_CHILD"); child != "" {
+		if err := switchUser(os.Getenv("KVTIER_SHM_UID")); err != nil {
+			fmt.Fprintln(os.Stderr, "switch user:", err)
+			os.Exit(1)
+		}
 		fmt.Println(childPrograms[child](3)) // the first of cmd.ExtraFiles
 		_, _ = io.Copy(io.Discard, os.Stdin) // until the parent closes stdin
 		os.Exit(0)
 	}
 	goleak.VerifyTestMain(m)
+}
+
+// switchUser makes a child run as the given user, unless that is 0. The child switches after it has started, because
+// the user may have no permission to execute the test binary.
+func switchUser(uid string) error {
+	id, err := strconv.Atoi(uid)
+	if err != nil || id == 0 {
+		return err
+	}
+	return errors.Join(syscall.Setgroups(nil), syscall.Setgid(id), syscall.Setuid(id))
 }
 
 // childPrograms are the child process behaviours. Each receives one descriptor and prints one line.
@@ -46,11 +60,8 @@ type childProcess struct {
 func startChild(t *testing.T, child string, fd *os.File, uid int) *childProcess {
 	t.Helper()
 	cmd := exec.Command("/proc/self/exe", "-test.run=^$")
-	cmd.Env = append(os.Environ(), "KVTIER_SHM_CHILD="+child)
+	cmd.Env = append(os.Environ(), "KVTIER_SHM_CHILD="+child, "KVTIER_SHM_UID="+strconv.Itoa(uid))
 	cmd.ExtraFiles = []*os.File{fd}
-	if uid != 0 {
-		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(uid)}}
-	}
 
 	stdin, err := cmd.StdinPipe()
 	if err != nil {

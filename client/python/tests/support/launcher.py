@@ -22,6 +22,16 @@ def run_as(user: int | None) -> dict[str, Any]:
     return {} if user in (None, os.geteuid()) else {"user": user, "group": user, "extra_groups": []}
 
 
+def copy_binary_for_anyone(directory: str) -> str:
+    """Copy the binary into directory, so that every user who can enter it can execute the copy.
+
+    The original may have been built under a strict umask, or lie in a private directory.
+    """
+    copy = shutil.copyfile(BINARY, f"{directory}/cli")
+    os.chmod(copy, 0o755)
+    return copy
+
+
 class Node:
     """A `kvtier serve` process whose data directory survives restarts. Other keywords become its flags."""
 

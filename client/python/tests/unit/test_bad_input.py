@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 import errno
 import os
-import shutil
 import subprocess
 import tempfile
 import threading
@@ -15,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import LAYOUT, chain, eventually, local_client, page_content, write
-from launcher import BINARY, Node, Nodes, run_as
+from launcher import BINARY, Node, Nodes, copy_binary_for_anyone, run_as
 from test_session import CLUSTER
 
 import kvtier
@@ -83,10 +82,11 @@ def test_default_socket_matches_cli(
     user = me or 65534
     with tempfile.TemporaryDirectory(prefix="kvt", dir="/tmp") as own, contextlib.ExitStack() as cleanup:
         os.chown(own, user, -1)
-        command = shutil.copy(BINARY, f"{own}/cli")  # so that the other user can execute it
+        command = copy_binary_for_anyone(own)
         longest = f"{own}/".ljust(106 - len(f"/kvtier-{user}/kvtier-fd.sock"), "x")
         names = {"own": own, "uid": user, "longest": longest, "locked": f"{own}/locked"}
-        os.mkdir(f"{own}/locked", 0o555)
+        os.mkdir(f"{own}/locked")
+        os.chmod(f"{own}/locked", 0o555)  # whatever the umask is
         for variable in ("XDG_RUNTIME_DIR", "TMPDIR", "KVTIER_SOCKET", "KVTIER_ADDRESS"):
             monkeypatch.delenv(variable, raising=False)
         for variable, value in {"HOME": "{own}", **variables}.items():
