@@ -54,7 +54,6 @@ from kvtier.session import (
 from kvtier.types import (
     Admission,
     EngineInstance,
-    Grant,
     ItemOutcome,
     Layout,
     LoadKey,
@@ -85,7 +84,6 @@ __all__ = [
     "ExpiredError",
     "ForkedError",
     "FrozenError",
-    "Grant",
     "IdentityMismatchError",
     "IncompatibleError",
     "InvalidError",

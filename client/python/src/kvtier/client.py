@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import hashlib
 import logging
 import math
 import os
@@ -44,11 +43,9 @@ from kvtier.reservation import PendingCommit, Reservation, Writer, check_lengths
 from kvtier.types import (
     BLOCK_HASH_BYTES,
     MAX_CALL_BLOCKS,
-    MAX_LIFETIME,
     PROTOCOL_VERSION,
     Admission,
     EngineInstance,
-    Grant,
     Hashes,
     ItemOutcome,
     Layout,
@@ -956,7 +953,7 @@ class Client:
             handover: Another engine is about to read the blocks. They are evicted after the tenant's
                 others for a minute.
             local: Store the blocks on this node even if a peer has them. Otherwise those get EXISTS. Set it
-                if a grant, or the priority of the commit, must apply to them. durable and handover imply it.
+                if the priority of the commit must apply to them. durable and handover imply it.
             after: Rows that a local client commits first, in the same call. Their staging memory is then
                 free for these blocks. The rules and errors of `Reservation.commit` apply.
 
@@ -1205,46 +1202,6 @@ class Client:
         conn = self._connection()
         request = pb.DropRequest(namespace_id=ns.id)
         return self._call_per_block(conn, conn.pages.Drop, request, "drop", hashes)
-
-    def grant(self, ns: Namespace, hashes: Hashes, lifetime: float, salt: str | None = None) -> Grant:
-        """Ask the node to keep a prompt for a time after its last use, whatever its load.
-
-        After a grant, the caller must write or fetch the blocks that the node does not store yet.
-
-        Args:
-            ns: A registered namespace.
-            hashes: Block hashes from the start of the chain.
-            lifetime: At most 72 hours. 0 withdraws a grant from those of the blocks that have not arrived.
-            salt: The request's cache salt. The grants of one salt may hold only a share of the tenant's.
-                The node gets 32 bits of its SHA-256.
-
-        Returns:
-            The node's decision. A refusal is not an error.
-
-        Raises:
-            InvalidError: An argument is invalid.
-        """
-        if not 0 <= lifetime <= MAX_LIFETIME:
-            raise InvalidError(f"grant: lifetime is {lifetime}, want 0 to {MAX_LIFETIME} seconds")
-        conn = self._connection()
-        if not hashes:
-            return Grant(0, "", 0)
-
-        request = pb.GrantRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), lifetime=to_duration(lifetime))
-        if salt:
-            digest = hashlib.sha256(salt.encode(errors="surrogatepass")).digest()
-            request.salt_hash = int.from_bytes(digest[:4], "little") or 1  # 0 means no salt
-        return self._grant(conn, request)
-
-    def renew_grant(self, ns: Namespace, hashes: Hashes) -> None:
-        """Restart the lifetime of those blocks that have one. Unlike `touch`, this does not count as a reuse."""
-        conn = self._connection()
-        if hashes:
-            self._grant(conn, pb.GrantRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), renew=True))
-
-    def _grant(self, conn: Connection, request: pb.GrantRequest) -> Grant:
-        response: pb.GrantResponse = conn.unary(conn.pages.Grant, request, "grant", self.timeouts.call)
-        return Grant(from_duration(response.lifetime), response.refusal, response.stored_blocks)
 
     def _call_per_block(
         self, conn: Connection, method: Any, request: Any, operation: str, hashes: Sequence[bytes]

@@ -18,7 +18,6 @@ from kvtier.v1 import pages_pb2, types_pb2
 PROTOCOL_VERSION = 5
 PREVIOUS_PROTOCOL_VERSION = 4
 BLOCK_HASH_BYTES = 32
-MAX_LIFETIME = 72 * 3600  # seconds, of a grant
 MAX_CALL_BLOCKS = 1 << 20
 MAX_CALL_PAGES = 1 << 24  # blocks times parts
 MAX_MESSAGE_BYTES = 37 << 20
@@ -286,15 +285,6 @@ class Prompt:
 
 
 @dataclass(frozen=True)
-class Grant:
-    """The result of `Client.grant`. It covers all blocks or none."""
-
-    lifetime: float  # seconds, which the tenant's maximum age may have shortened; 0 if nothing was granted
-    refusal: str  # such as "space", "write_budget" or "disks"; empty unless the node has refused
-    stored_blocks: int  # leading blocks that the node has already
-
-
-@dataclass(frozen=True)
 class LoadKey:
     """Identifies the reads of one hit, and their turn among the tenant's. All ranks use the same key."""
 
@@ -310,7 +300,7 @@ class Admission:
     """The result of `Client.admit_load`."""
 
     declined: bool  # the engine should compute the blocks after admitted_blocks
-    admitted_blocks: int  # if declined, only the leading blocks that are in memory or under a grant
+    admitted_blocks: int  # if declined, only the leading blocks that are in memory
     forecast: float  # the predicted wait for the whole hit, in seconds
 
 
@@ -359,7 +349,7 @@ def to_duration(seconds: float | None) -> duration_pb2.Duration | None:
     if not 0 < seconds < 1e9:
         raise InvalidError(f"duration is {seconds} s, want at least 0 and less than 1e9")
     out = duration_pb2.Duration()
-    out.FromNanoseconds(max(int(seconds * 1e9), 1))  # 0 would mean a TTL that never ends, or withdraw a grant
+    out.FromNanoseconds(max(int(seconds * 1e9), 1))  # 0 would mean a TTL that never ends
     return out
 
 

@@ -33,7 +33,7 @@ from vllm.v1.request import Request
 
 import kvtier
 from kvtier._integration import loader, saver
-from kvtier.vllm import admission, compare, compat, grants, matcher, partial, saves, scheduler, usage
+from kvtier.vllm import admission, compare, compat, matcher, partial, saves, scheduler, usage
 from kvtier.vllm.inplace import virtual_blocks
 
 MAX_TOKENS = 384  # of a request, by default
@@ -151,13 +151,13 @@ class Rig:
         self._bugs: list[Exception] = []
         self.heal()
 
-        for module in (matcher, scheduler, saver, grants):
+        for module in (matcher, scheduler, saver):
             patch.setattr(module, "start_pool", self._start_pool)
         for module in (loader, saver, compare):
             patch.setattr(module, "start_device_pool", self._start_pool)
-        for module in (matcher, saves, scheduler, grants, virtual_blocks):
+        for module in (matcher, saves, scheduler, virtual_blocks):
             patch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 1000 + self.steps * STEP_SECONDS))
-        for module in (admission, matcher, saves, scheduler, grants, saver, loader, compare):
+        for module in (admission, matcher, saves, scheduler, saver, loader, compare):
             patch.setattr(module, "log_failure", self._log_failure)
         patch.setattr(saver, "_MAX_LAG", 3600)  # in real time, which a busy machine can use up
 
@@ -342,13 +342,12 @@ class SteppedEngine(SimulatedEngine):
         sample: int = 0,
         stop: Sequence[int] = (),
         nan_from: int | None = None,
-        lifetime: float = 0,
         params: Any = None,
         **fields: Any,
     ) -> Request:
         """Add a request for up to `new` tokens. Requests with the same prompt and `sample` get the same reply."""
         name = str(len(self.requests))
-        extra = {"kv_transfer_params": params, usage.KEY: {"id": name, "lifetime": lifetime, "tokens": None}}
+        extra = {"kv_transfer_params": params, usage.KEY: name}
         sampling = SamplingParams(max_tokens=new, stop_token_ids=list(stop), extra_args=extra)
         hasher = self.core.request_block_hasher
         request = self.requests[name] = Request(name, list(prompt), sampling, None, block_hasher=hasher, **fields)
@@ -395,8 +394,10 @@ class SteppedEngine(SimulatedEngine):
         self.drain()
         return [self.workers[0].hits.get(request.request_id) for request in requests]
 
-    def usage(self, request: Request) -> usage.Usage:
-        return usage.Usage(**self.core.kvtier_usage(request.request_id).result(0))
+    def usage(self, request: Request) -> int | None:
+        """Return the cached tokens that the middleware would get for a request."""
+        tokens: int | None = self.core.kvtier_usage(request.request_id)
+        return tokens
 
     def wipe(self, blocks: int | None = None, fill: int = STALE_WORD) -> None:
         """Empty vLLM's own cache and overwrite its memory. It then has only that many blocks, or all."""

@@ -19,7 +19,6 @@ HINT = {
     "message_id": "m",
     "actions": [{"action_type": "cpu.retain", "action_version": "1.0", "payload": {"lease_id": "a", "ttl_s": 600}}],
 }
-TICKET = {"id": "t", "lifetime": 5, "tokens": 64}
 
 
 def transfer_params(namespace: str) -> dict[str, Any]:
@@ -28,7 +27,6 @@ def transfer_params(namespace: str) -> dict[str, Any]:
         "kvtier": KVTIER_FIELD | {"lifetime": 5},
         "kv_hint": HINT,
         "kvtier_handover": {"node": "0a", "namespace": namespace, "blocks": 1},
-        "kvtier_usage": {"read_tokens": 1, "audited_tokens": 1, "granted_tokens": 1, "lifetime": 1},
         "do_remote_decode": True,
         "do_remote_prefill": True,
         "remote_prefill_cached_tokens": 1,

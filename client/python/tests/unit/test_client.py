@@ -260,23 +260,14 @@ def test_exception_in_fill_aborts_reservation(client: kvtier.Client) -> None:
     write(client, ns, chain(62 + client.streamed, 2))
 
 
-def test_grant(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_method_fails_only_that_call(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     with local_client(nodes()) as client:
         ns = client.register(LAYOUT)
-        write(client, ns, chain(1, 3))
-        assert client.grant(ns, chain(1, 8), 60) == kvtier.Grant(60, "", 3)
-        assert client.grant(ns, chain(1, 8), 0) == client.grant(ns, [], 60) == kvtier.Grant(0, "", 0)
-        assert client.grant(ns, chain(2, 20_000), 60) == kvtier.Grant(0, "space", 0)
-        for lifetime in (-1, float("nan"), 73 * 3600):
-            with pytest.raises(kvtier.InvalidError, match="lifetime"):
-                client.grant(ns, chain(1, 8), lifetime)
-
-        # A method that the node does not know fails only that call.
         with grpc.insecure_channel(f"unix://{client.socket}") as channel:
             unknown = channel.unary_unary("/kvtier.v1.PagesService/Unknown", lambda m: m.SerializeToString())
-            monkeypatch.setattr(client._reconnector.conn.pages, "Grant", unknown)
+            monkeypatch.setattr(client._reconnector.conn.pages, "Drop", unknown)
             with pytest.raises(kvtier.IncompatibleError):
-                client.grant(ns, chain(1, 8), 60)
+                client.drop(ns, chain(1, 8))
         assert client.attached
 
 

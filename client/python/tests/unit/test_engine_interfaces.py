@@ -54,7 +54,7 @@ ONLY_TIER = {
 }
 UNUSED = {
     "connector": ONLY_TIER,
-    "middleware": {"state", "engine_client", "serving_render"},  # Starlette's, which it checks by using them
+    "middleware": {"state", "engine_client"},  # Starlette's, which it checks by using them
     "LMCache connector": ONLY_TIER,
     "SGLang linker": {"_compute_prefix_hash", "is_rank_replicated"},
     "SGLang storage": {

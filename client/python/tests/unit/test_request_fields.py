@@ -6,14 +6,13 @@ import logging
 from typing import Any
 
 import pytest
-from hostile_fields import FORGERY, KVTIER_FIELD, TICKET, assert_not_forged, fuzzed
+from hostile_fields import FORGERY, KVTIER_FIELD, assert_not_forged, fuzzed
 
 from kvtier import InvalidError, Retention
 from kvtier._integration.logs import log, log_failure
 from kvtier._integration.sessions import SessionParams
 from kvtier._integration.settings import Options
 from kvtier._integration.trust import RequestPolicy, RequestSettings
-from kvtier.vllm.usage import Ticket
 
 HOUR = Retention(0, 3600, refresh_on_hit=True)
 
@@ -67,12 +66,13 @@ def test_no_untrusted_field_gains_rank_or_time(header: str) -> None:
             assert params.session.isprintable()
 
 
-def test_forged_ticket_is_valid_or_ignored() -> None:
-    assert Ticket.parse(TICKET) == Ticket("t", 5, 64)
-    for ticket in filter(None, map(Ticket.parse, fuzzed(TICKET))):
-        assert 0 < len(ticket.id) <= 64
-        assert ticket.lifetime >= 0
-        assert ticket.tokens is None or (type(ticket.tokens) is int and ticket.tokens >= 0)
+@pytest.mark.parametrize("lifetime", [300, "5m", None])
+def test_lifetime_is_ignored(lifetime: Any) -> None:
+    policy, ignored = new_policy(trust_requests=True)
+    fields = {"session": "s", "priority": 50, "lifetime": lifetime}
+    assert policy.session_params(fields) == SessionParams("s", Retention(50))
+    assert policy.session_params({"lifetime": lifetime}) is None
+    assert not ignored
 
 
 def test_text_of_a_client_adds_no_line_to_the_log(caplog: pytest.LogCaptureFixture) -> None:

@@ -53,8 +53,6 @@ class PrefillRate:
         """The tokens per second by which loads are ordered. Unlike a decision, that gains nothing from a low guess."""
         return self.tokens_per_second if self.is_known else _TYPICAL_RATE
 
-    def load_timeout(self, tokens: int, has_lifetime: bool = False) -> float:
+    def load_timeout(self, tokens: int) -> float:
         """Return the seconds after which computing the tokens would have been faster, for a wait without a forecast."""
-        if has_lifetime:  # the client was promised a hit
-            return _MAX_TIMEOUT
         return min(max(tokens / self.tokens_per_second, _MIN_TIMEOUT), _MAX_TIMEOUT)

@@ -50,6 +50,7 @@ _RETAIN_BATCH = 4096  # blocks per Retain call
 _MAX_NAME_LENGTH = 1024  # characters that are kept in memory; the node has a lower limit
 
 _FIELDS = ("session", "priority", "ttl", "migrate_here", "mirror", "store")
+_IGNORED_FIELDS = ("lifetime",)  # of removed features; a request that has one keeps its session and priority
 
 # These are retried when the next block is saved.
 _TRANSIENT_ERRORS = (UnavailableError, ExpiredError, FrozenError, NoSpaceError)
@@ -82,7 +83,7 @@ class SessionParams:
         """
         if value is None:
             return None
-        if not isinstance(value, dict) or not set(value) <= set(_FIELDS):
+        if not isinstance(value, dict) or not set(value) <= {*_FIELDS, *_IGNORED_FIELDS}:
             raise InvalidError(
                 f"request field kvtier is {reprlib.repr(value)}, want an object with any of {', '.join(_FIELDS)}"
             )

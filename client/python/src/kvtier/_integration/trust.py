@@ -2,7 +2,7 @@
 
 All clients of an engine share its tenant's space, and the node cannot tell them apart. So by default a request may
 give up cache space, but may not take it from others: whatever would rank its blocks above theirs, or keep its session
-for longer, needs the setting trust_requests. Grants are not decided here, because the node limits their space.
+for longer, needs the setting trust_requests.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ class _Decision:
 
     def applies_to(self, hit: SlowHit) -> bool:
         """Return whether the decision still holds for a request's present hit."""
-        # The node has not seen the blocks that vLLM has evicted since. They may be in memory or under a grant.
+        # The node has not seen the blocks that vLLM has evicted since. They may be in memory.
         if self.is_declined and hit.first < self.hit.first:
             return False
         return hit.blocks <= _MAX_GROWTH * self.hit.blocks

@@ -160,10 +160,9 @@ class Auditor:
             return None
 
         # The audit of a single block turns a hit into a miss, so such hits are normally only sampled.
-        # So are those with a lifetime, whose clients pay for each computed token.
         sampler, hashes = self._sampler(state, match), match.block_hashes[first : match.end]
         is_new = len(sampler.first_pages) < FIRST_PAGES and hashes[-1] not in sampler.first_pages
-        is_cheap = first > cached and not state.has_lifetime
+        is_cheap = first > cached
         is_due = (is_new and (is_cheap or self._mismatched)) or sampler.unaudited_hits + 1 >= self._interval
         if not is_due:
             return None

@@ -6,7 +6,6 @@ instead of from a copy in vLLM's KV cache. See `inplace.virtual_blocks`.
 
 from __future__ import annotations
 
-import socket
 from dataclasses import dataclass, field, fields
 
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
@@ -27,7 +26,6 @@ class WorkerInfo:
     problem: str = ""  # why it cannot use the cache, on an untested release
     connectors: tuple[str, ...] = ()  # the names of all of the engine's connectors
     audit_obstacle: str = ""  # why it cannot compare pages
-    host: str = field(default_factory=socket.gethostname)  # each has its own node
 
 
 @dataclass

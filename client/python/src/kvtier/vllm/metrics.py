@@ -44,7 +44,6 @@ COUNTERS = {
     "failed_loads": "Loads that a worker could not complete.",
     "failed_handovers": "Prefill handovers that did not arrive completely.",
     "ignored_fields": IGNORED_FIELDS_HELP,
-    "refused_tokens": "Prompt tokens whose lifetime the node or the engine refused, or the engine gave up.",
     "audits": "Stored pages that were compared with a block that vLLM computed.",
     "audit_mismatches": "Audits of text that found a relative error above 0.1, or NaN in only the computed page.",
     "audit_nan_pages": "Audits that found NaN or infinity in the stored page.",

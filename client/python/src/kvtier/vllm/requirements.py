@@ -253,15 +253,6 @@ MIDDLEWARE: Requirements = {
     "vllm.v1.engine.async_llm:AsyncLLM": ("generate", "vllm_config", "engine_core"),
     "vllm.v1.engine.core_client:AsyncMPClient": ("call_utility_all_async",),
     "vllm.config:VllmConfig": ("kv_transfer_config",),
-    "vllm.entrypoints.scale_out.render.serving:ServingRender": (
-        *("render_chat_request", "render_messages_request", "render_responses_request"),
-    ),
-    "vllm.entrypoints.scale_out.token_in_token_out.protocol:GenerateRequest": ("token_ids",),
-    "vllm.entrypoints.serve.engine.protocol:ErrorResponse": ("error",),
-    "vllm.entrypoints.serve.engine.protocol:ErrorInfo": ("message",),
-    "vllm.entrypoints.anthropic.protocol:AnthropicMessagesRequest": ("model_validate", "model_copy"),
-    "vllm.entrypoints.openai.chat_completion.protocol:ChatCompletionRequest": ("model_validate", "model_copy"),
-    "vllm.entrypoints.openai.responses.protocol:ResponsesRequest": ("model_validate", "model_copy"),
     "vllm.sampling_params:SamplingParams": ("n", "extra_args"),
     "vllm.outputs:RequestOutput": (
         *("finished", "prompt_token_ids", "num_cached_tokens", "num_cache_creation_tokens", "kv_transfer_params"),

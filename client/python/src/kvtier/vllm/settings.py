@@ -8,8 +8,6 @@ from typing import TYPE_CHECKING
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.settings import CommonSettings, Options, reject_misplaced
 from kvtier._integration.trust import RequestSettings
-from kvtier.errors import InvalidError
-from kvtier.types import MAX_LIFETIME
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
@@ -35,8 +33,6 @@ class Settings:
     fail_on_untested_version: bool
     engine_url: str  # empty if the engine does not register for routing
     requests: RequestSettings
-    max_lifetime: float
-    default_lifetime: float
 
     @classmethod
     def from_config(cls, vllm_config: VllmConfig) -> Settings:
@@ -61,14 +57,7 @@ class Settings:
             fail_on_untested_version=options.choice("fail_on_untested_version", (False, True)),
             engine_url=options.engine_url(),
             requests=RequestSettings.parse(options),
-            max_lifetime=options.number("max_lifetime", 300),
-            default_lifetime=options.number("default_lifetime", 0),
         )
-        if not settings.default_lifetime <= settings.max_lifetime <= MAX_LIFETIME:
-            raise InvalidError(
-                f"kvtier.max_lifetime is {settings.max_lifetime:g}, want between kvtier.default_lifetime and "
-                f"{MAX_LIFETIME} seconds"
-            )
         options.reject_unknown()
         return settings
 

@@ -43,7 +43,6 @@ class Hit:
     first: int
     end: int
     in_memory: bool  # none of them is on a disk or a peer
-    has_lifetime: bool = False  # its client was promised the hit, so the load may take longer
     queue_timeout: float = 0  # seconds for which its running load may wait in the node's queues
 
 
@@ -105,7 +104,7 @@ class SharedLoads:
 
         if not earlier:
             self._metrics.add("shared_loads")
-        timeout = self._prefill.load_timeout((end - hit.first) * self._block_tokens, hit.has_lifetime)
+        timeout = self._prefill.load_timeout((end - hit.first) * self._block_tokens)
         if load.end - end < _MIN_SHARE * (load.end - load.first):  # a second load would queue for the same pages
             timeout = max(timeout, load.queue_timeout)
         wait = _Wait([*earlier, load.request], now, now + timeout, self._own_pages(hit.request, end))

@@ -3,7 +3,7 @@
 A hit reads the attention pages of its whole prefix, but only the window pages at its end. Those are most of what such
 a model computes, so they are saved only before the points at which a later request can resume:
 
-- Some points are known before their pages are computed: the end of a prompt or a grant, a branch point, and one shortly
+- Some points are known before their pages are computed: the end of a prompt, a branch point, and one shortly
   before the end of a long prompt. A handover ends with its prompt. These pages are saved with their attention pages.
 - The others are wherever a request happens to be when it ends or is preempted, or when its session is flushed. Each
   request keeps its `LastWindow` for those.

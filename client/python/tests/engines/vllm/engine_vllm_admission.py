@@ -225,12 +225,12 @@ def test_decline_is_revised_if_vllm_evicts_its_prefix(rig: Rig, node: Node, mode
 
 
 @pytest.mark.parametrize(("blocks", "hit"), [(10, HIT), (2, 0), (0, 0)])
-def test_handover_forces_a_load_but_a_lifetime_does_not(rig: Rig, node: Node, blocks: int, hit: int) -> None:
+def test_handover_forces_a_load_only_for_its_own_request(rig: Rig, node: Node, blocks: int, hit: int) -> None:
     engine = start_with_hits(rig, node, 2)
     rig.forecast = lambda: math.inf
     link = engine.connector_scheduler.link
     params = Handover(link.client.node.hex(), link.fingerprint(), blocks).to_params()
-    assert engine.hits(engine.send(PROMPTS[0], params=params), engine.send(PROMPTS[1], lifetime=60)) == [hit, 0]
+    assert engine.hits(engine.send(PROMPTS[0], params=params), engine.send(PROMPTS[1])) == [hit, 0]
 
 
 @pytest.mark.parametrize("doubt", ["unknown rate", "failed call", "slow call"])

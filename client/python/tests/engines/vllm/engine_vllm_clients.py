@@ -10,7 +10,7 @@ from conftest import eventually
 from engine_vllm_scheduling import Start, node, prompt, start, start_with_tier, vllm_log, weights
 from engine_vllm_sim import Layer, SimulatedEngine
 from engine_vllm_stepped import start_session_node
-from hostile_fields import FORGERY, HINT, ODD_VALUES, TICKET, assert_not_forged, fuzzed, transfer_params
+from hostile_fields import FORGERY, HINT, ODD_VALUES, assert_not_forged, fuzzed, transfer_params
 from launcher import Node, Nodes
 from test_session_tracker import block_priorities, find_session, session_terms, start_two_nodes
 from vllm import SamplingParams
@@ -95,11 +95,7 @@ def test_no_field_stops_the_engine_or_forges_its_log(start: Start, nodes: Nodes,
     engine = start(node, trust_requests=trusted, handover_timeout=0, engine_url="http://10.0.0.1:8000")
     valid = transfer_params(engine.connector_scheduler.link.fingerprint())
     cases = [{"extra_args": {"kv_transfer_params": params}} for params in fuzzed(valid)]
-
-    # A ticket's fields are read only when its ID is new.
-    for number, ticket in enumerate(fuzzed(TICKET)):
-        is_named = isinstance(ticket, dict) and ticket.get("id") == TICKET["id"]
-        cases.append({"extra_args": {"kvtier_usage": ticket | {"id": str(number)} if is_named else ticket}})
+    cases += [{"extra_args": {"kvtier_usage": ticket}} for ticket in ODD_VALUES]
     for text in filter(lambda value: isinstance(value, str), ODD_VALUES):
         cases.append({"session_id": text})
         cases.append({"cache_salt": text, "extra_args": {"kv_transfer_params": valid}})
@@ -110,12 +106,6 @@ def test_no_field_stops_the_engine_or_forges_its_log(start: Start, nodes: Nodes,
     assert "Traceback" not in vllm_log.text
     assert (max(block_priorities(node).values()) > 0) == trusted
     assert engine.run(prompt(100, 99)) + engine.run(prompt(100, 99)) == [0, 96]
-
-
-def test_repeated_ticket_takes_no_more_memory(start: Start, node: Node) -> None:
-    engine = start(node)
-    serve_all(engine, [{"extra_args": {"kvtier_usage": TICKET}}] * 5)
-    assert len(engine.connector_scheduler._grants._ended[TICKET["id"]].read_tokens) == 1
 
 
 def test_offloading_tier_ignores_all_fields(start_with_tier: Start, node: Node) -> None:

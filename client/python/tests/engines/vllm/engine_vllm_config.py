@@ -226,6 +226,8 @@ def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch:
     for extra, message in (
         ({"kvtier.endpoint": "tcp://x:1"}, "unix://"),
         ({"kvtier.endpint": "unix:///x"}, "unknown keys"),
+        ({"kvtier.max_lifetime": 300}, r"unknown keys \['kvtier.max_lifetime'\]"),
+        ({"kvtier.default_lifetime": 0}, r"unknown keys \['kvtier.default_lifetime'\]"),
         ({"kvtier.load_mode": "inplace"}, "want auto or in_place or copy"),
         ({"kvtier.max_borrowed_bytes": "4GiB"}, "want a number"),
     ):

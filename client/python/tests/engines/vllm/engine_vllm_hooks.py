@@ -85,7 +85,7 @@ def test_mismatch_runs_without_the_cache(
         monkeypatch.delattr(RequestQueue, lost)
 
     engine = rig.start(node, model, settings={"load_mode": mode})
-    assert engine.hits(engine.send(text(200), 40, lifetime=60), engine.send(text(200, 1))) == [0, 0]
+    assert engine.hits(engine.send(text(200), 40), engine.send(text(200, 1))) == [0, 0]
     assert engine.core.reset_prefix_cache()
     assert engine.metric("attached") == 0
     assert "allocate_slots" not in vars(engine.scheduler.kv_cache_manager)

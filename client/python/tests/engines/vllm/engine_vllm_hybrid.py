@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 import torch
 from conftest import eventually
-from engine_vllm_grants import ask, usage_of
 from engine_vllm_parallel import since_0_35, speculation, tp
 from engine_vllm_scheduling import MODELS, Start, node, pause_calls, prompt, start, weights  # noqa: F401
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError, managers
@@ -236,18 +235,6 @@ def test_reply_gets_no_partial_block(hybrid: Start, node: Node) -> None:
 
 
 # Promises.
-
-
-def test_grant_needs_no_partial_block(hybrid: Start, node: Node) -> None:
-    engine = hybrid(node)
-    for tokens, clears, read in ((170, True, 0), (174, True, 168), (178, False, 172), (230, True, 176)):
-        if clears:
-            engine.clear_vllm_cache()
-        request = ask(engine, prompt(tokens))
-        usage = usage_of(engine, request)
-        assert (usage.read_tokens, usage.granted_tokens) == (read, tokens // 64 * 64)
-    drop(engine, partial_chain(engine, request)[-1])
-    assert engine.run(prompt(230)) == [192]
 
 
 def test_handover_and_session_need_no_partial_block(hybrid: Start, nodes: Nodes) -> None:

@@ -10,7 +10,7 @@ These must hold:
 - Progress: every request ends.
 - Leaks: an idle engine holds no block, mapping, lease or place in the node's queues.
 - Hits: unless a fault explains it, a conversation's next turn hits what docs/reference/models.md promises.
-- Usage reports the tokens that were not computed, granted prompts hit, and sessions list their blocks.
+- Usage reports the tokens that were not computed, and sessions list their blocks.
 """
 
 from __future__ import annotations
@@ -85,7 +85,6 @@ class Scenario:
                 "load_mode": "in_place" if in_place else "copy",
                 "max_borrowed_bytes": rng.choice([96 << 10, 1 << 30]),
                 "audit": rng.choice(["enforce", "off"]),
-                "max_lifetime": 3600,
                 "trust_requests": True,
             },
         }
@@ -140,7 +139,7 @@ class Traffic:
 
     def run(self) -> None:
         rng, losses = self.rng, self.scenario.losses
-        pools = ("lookup", "prefetch", "load", "fetch", "computed", "audit", "grants")
+        pools = ("lookup", "prefetch", "load", "fetch", "computed", "audit")
         speeds = {f"kvtier-{pool}": rng.choice([0.1, 0.4, 1]) for pool in pools}
         self.rig.is_due = lambda task: rng.random() < speeds[task.pool]
         self.rig.fails_fetch = lambda _: rng.random() < self.scenario.load_failures
@@ -213,7 +212,6 @@ class Traffic:
                 sample=sample,
                 stop=self.text(4),
                 nan_from=rng.randrange(len(prompt) + 9) if overflows else None,
-                lifetime=rng.choice([0] * 7 + [3600]),
                 params=params,
                 priority=rng.randrange(3),
                 arrival_time=len(self.sent) + 1,
@@ -287,7 +285,7 @@ class Traffic:
             if sent.request.num_preemptions:  # it may have had several hits
                 continue
             (hit,) = sent.engine.hits(sent.request)
-            assert sent.engine.usage(sent.request).read_tokens == hit
+            assert sent.engine.usage(sent.request) == hit
             assert sent.engine.cached_tokens[sent.request.request_id].num_cached_tokens == hit
 
     def probe(self, prompt: list[int]) -> int:
@@ -325,13 +323,6 @@ class Traffic:
             if not self.scenario.losses:
                 assert hit >= self.promised_hit(sent), f"request {sent.request.request_id} has left too little"
 
-    def check_grants(self) -> None:
-        if self.scenario.losses - {"failed saves", "full node", "unstored"}:  # a grant survives these
-            return
-        for sent in self.completed():
-            if granted := sent.engine.usage(sent.request).granted_tokens:
-                assert self.probe(sent.request.prompt_token_ids) >= granted, f"request {sent.request.request_id}"
-
     def check_sessions(self) -> None:
         if self.scenario.losses & {"nan", "restart"}:
             return
@@ -357,7 +348,6 @@ class Traffic:
             "aborted_loads": self.aborted_loads,
             "preemptions": sum(sent.request.num_preemptions for sent in self.sent),
             "accepted_drafts": sum(engine.workers[0].accepted_drafts for engine in self.engines),
-            "grants": sum(sent.engine.usage(sent.request).granted_tokens > 0 for sent in self.sent),
             "sessions": sum(bool(sent.session) for sent in self.sent),
         }
 
@@ -405,6 +395,5 @@ def test_random_traffic(
     events.update(traffic.count_events(), seeds=1, steps=rig.steps)
     traffic.check_usage()
     traffic.check_next_turns()
-    traffic.check_grants()
     traffic.check_sessions()
     traffic.check_idle_engines()

@@ -162,13 +162,13 @@ def test_data_parallel_rank_ends_its_own_stall(rig: Rig, node: Node) -> None:
     assert (stalled.metric("stalls"), busy.metric("stalls")) == (1, 0)
 
 
-def test_usage_grants_and_sessions_survive_an_undo(rig: Rig, nodes: Nodes) -> None:
+def test_usage_and_sessions_survive_an_undo(rig: Rig, nodes: Nodes) -> None:
     engine = rig.start(start_session_node(nodes), "window")
     prompts = [text(97, i) for i in range(2)]
     engine.store(*prompts, blocks=30)
     rig.hold_loads()
     requests = [
-        engine.send(prompt + text(100), 40, lifetime=240, params={"kvtier": {"session": f"chat-{i}"}})
+        engine.send(prompt + text(100), 40, params={"kvtier": {"session": f"chat-{i}"}})
         for i, prompt in enumerate(prompts)
     ]
     engine.step(5)
@@ -182,8 +182,7 @@ def test_usage_grants_and_sessions_survive_an_undo(rig: Rig, nodes: Nodes) -> No
 
     assert finish(engine, *requests) == [96, 0]
     for i, (request, hit) in enumerate(zip(requests, (96, 0), strict=True)):
-        usage = engine.usage(request)
-        assert (usage.read_tokens, usage.granted_tokens) == (hit, 192)
+        assert engine.usage(request) == hit
         assert engine.cached_tokens[request.request_id].num_cached_tokens == hit
         assert_session_is_complete(engine, request, f"chat-{i}")
         engine.wipe()

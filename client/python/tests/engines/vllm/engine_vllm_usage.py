@@ -1,4 +1,6 @@
-"""Tests the usage that vLLM's frontend reports after a handover, with and without NIXL beside the connector."""
+"""Tests the cached tokens that vLLM reports, also after a handover with and without NIXL beside the connector."""
+
+# ruff: noqa: F811
 
 from __future__ import annotations
 
@@ -7,7 +9,16 @@ from typing import Any
 
 import pytest
 from engine_vllm_child import transfer_config
-from engine_vllm_scheduling import Start, node, prompt, start, weights  # noqa: F401  # fixtures
+from engine_vllm_scheduling import (  # noqa: F401  # fixtures
+    MODELS,
+    Start,
+    node,
+    pause_calls,
+    prompt,
+    start,
+    stored_chain,
+    weights,
+)
 from engine_vllm_sim import SimulatedEngine
 from launcher import Node
 from vllm import SamplingParams
@@ -15,6 +26,10 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl import connector as nixl
 from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.engine.output_processor import OutputProcessor
+from vllm.v1.request import Request
+
+from kvtier._integration.loader import Loader
+from kvtier.vllm import compat, middleware, requirements, usage
 
 
 class IdleWorker:
@@ -62,8 +77,8 @@ def respond(engine: SimulatedEngine, tokens: list[int], params: Any) -> Any:
     ],
 )
 def test_usage_is_that_of_the_prefill_engine(
-    start: Start,  # noqa: F811
-    node: Node,  # noqa: F811
+    start: Start,
+    node: Node,
     prefill_connectors: str,
     request_params: Any,
     decode_connectors: str,
@@ -84,3 +99,69 @@ def test_usage_is_that_of_the_prefill_engine(
         response = respond(decode, tokens, handover.kv_transfer_params)
         assert decode.first_computed[response.request_id] == 320
         assert (handover.num_cached_tokens, response.num_cached_tokens) == (cached, cached)
+
+
+def ask(engine: SimulatedEngine, tokens: list[int], ticket: str = "") -> Request:
+    """Add a sample of a prompt, as the middleware does. By default, its ticket is its name."""
+    name = str(len(engine.requests))
+    sampling = SamplingParams(max_tokens=1, ignore_eos=True, extra_args={usage.KEY: ticket or name})
+    request = Request(name, tokens, sampling, None, block_hasher=engine.core.request_block_hasher)
+    engine.requests[name] = request
+    engine.core.add_request(request)
+    return request
+
+
+def cached_tokens(engine: SimulatedEngine, request: Request) -> int:
+    """Finish a request of `ask`, and return the count on which its output and its ticket agree."""
+    engine.drain()
+    tokens: int = engine.last_outputs[request.request_id].prefill_stats.num_cached_tokens
+    assert engine.core.kvtier_usage(request.request_id) == tokens
+    return tokens
+
+
+def test_samples_count_as_their_lowest(start: Start, node: Node) -> None:
+    engine = start(node)
+    engine.run(prompt(100))
+    for _ in range(2):
+        last = ask(engine, prompt(330), ticket="shared")
+        engine.drain()
+    assert engine.last_outputs[last.request_id].prefill_stats.num_cached_tokens == 320
+    assert engine.core.kvtier_usage("shared") == 96
+    assert engine.core.kvtier_usage("of another engine") is None
+
+
+@pytest.mark.parametrize(("model", "read"), [("full", 128), ("full+window", 0)])
+def test_failed_load_is_not_cached(start: Start, node: Node, model: str, read: int) -> None:
+    engine = start(node, MODELS[model])
+    engine.run(prompt(330))
+    client, ns, hashes = stored_chain(engine)
+    engine.clear_vllm_cache()
+    with pause_calls(Loader, "_run") as loading:
+        request = ask(engine, prompt(330))
+        engine.step_until(loading.is_set)
+        client.drop(ns, hashes[4:5])
+    assert cached_tokens(engine, request) == read
+
+
+def test_preemption_changes_no_usage(start: Start, node: Node) -> None:
+    engine = start(node, engine={"max_num_batched_tokens": 64})
+    engine.run(prompt(100))
+    request = ask(engine, prompt(330))
+    engine.step_until(lambda: request.num_computed_tokens > 200)
+    engine.scheduler.running.remove(request)
+    engine.scheduler._preempt_request(request, 0.0)
+    assert cached_tokens(engine, request) == 96
+    assert engine.run(prompt(330)) == [320]
+
+
+def test_audited_block_is_not_cached(start: Start, node: Node) -> None:
+    engine, counts = start(node, audit="enforce"), []
+    for _ in range(3):
+        counts.append(cached_tokens(engine, ask(engine, prompt(100))))
+        engine.clear_vllm_cache()
+    assert counts == [0, 64, 96]
+    assert engine.metric("audits") == 1
+
+
+def test_middleware_fits_this_release() -> None:
+    compat.check_interface(middleware.PromptCaching, requirements.MIDDLEWARE)

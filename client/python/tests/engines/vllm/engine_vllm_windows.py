@@ -216,7 +216,6 @@ def test_hits_at_both_ends_are_audited(rig: Rig, node: Node, model: str) -> None
 PROMISES = {
     "none": {},
     "priority": {"params": {"kvtier": {"priority": 50}}},
-    "grant": {"lifetime": 240},
     "handover": {"params": {"do_remote_decode": True}},
 }
 
@@ -224,7 +223,7 @@ PROMISES = {
 @pytest.mark.parametrize("own_cache", [False, True], ids=["loads", "hits in vLLM"])
 @pytest.mark.parametrize("model", ["window", "page sizes", "qwen"])
 def test_later_turns_supersede_a_prompt_without_a_promise(rig: Rig, node: Node, model: str, own_cache: bool) -> None:
-    engine = start_on_full_node(rig, node, model, settings=TRUSTING | {"max_lifetime": 3600})
+    engine = start_on_full_node(rig, node, model, settings=TRUSTING)
     for name, options in PROMISES.items():
         serve(engine, text(270, name), **options)
         for length in (660, 1040):
@@ -244,7 +243,7 @@ def test_later_turns_supersede_a_prompt_without_a_promise(rig: Rig, node: Node, 
 
     eventually("the eviction of a superseded prompt's last pages", is_superseded)
     hits = {name: hit(engine, text(270, name)) for name in PROMISES}
-    assert hits == {"none": 0, "priority": 256, "grant": 256, "handover": 256}
+    assert hits == {"none": 0, "priority": 256, "handover": 256}
     assert hit(engine, text(1040, "none")) == 1024
 
 
