@@ -3,9 +3,7 @@ package client
 import (
 	"context"
 	"fmt"
-	"time"
 
-	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -52,43 +50,6 @@ func (c *Client) Drop(ctx context.Context, ns paging.NamespaceID, hashes []pagin
 		resp, err := l.Pages.Drop(ctx, &kvtierv1.DropRequest{NamespaceId: ns[:], BlockHashes: packed})
 		return resp.GetOutcomes(), err
 	})
-}
-
-// GrantResult is the node's answer to Grant.
-type GrantResult struct {
-	Lifetime     time.Duration // 0 if refused; the tenant's maximum age may shorten it
-	Refusal      string        // "space", "write_budget", "disks" or "draining"; more may be added
-	StoredBlocks int           // leading blocks that the node has already
-}
-
-// Grant asks that a whole prompt stay cached for lifetime after its last use, up to 72 hours. A refusal is not an
-// error. After a grant, the caller must write the blocks that are not stored, or withdraw it from those with a
-// lifetime of 0.
-func (c *Client) Grant(
-	ctx context.Context,
-	ns paging.NamespaceID,
-	hashes []paging.BlockHash,
-	lifetime time.Duration,
-) (GrantResult, error) {
-	if lifetime < 0 {
-		return GrantResult{}, fmt.Errorf("grant: negative lifetime %v: %w", lifetime, paging.ErrInvalid)
-	}
-	packed, err := packHashes(hashes)
-	if err != nil {
-		return GrantResult{}, fmt.Errorf("grant: %w", err)
-	}
-	l, err := c.currentLink()
-	if err != nil {
-		return GrantResult{}, fmt.Errorf("grant: %w", err)
-	}
-
-	var resp *kvtierv1.GrantResponse
-	err = l.Unary(ctx, "grant", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = l.Pages.Grant(ctx,
-			&kvtierv1.GrantRequest{NamespaceId: ns[:], BlockHashes: packed, Lifetime: conn.EncodeDuration(lifetime)})
-		return err
-	})
-	return GrantResult{resp.GetLifetime().AsDuration(), resp.GetRefusal(), int(resp.GetStoredBlocks())}, err
 }
 
 // callPerBlock runs an RPC that returns one outcome per block hash.

@@ -30,8 +30,8 @@ type ReserveRequest struct {
 	// tenant's others for a minute.
 	Handover bool
 
-	// Local stores the blocks on this node even if a peer has them. Otherwise those get OutcomeExists. Set it if a
-	// grant, or the priority of the commit, must apply to them. Durable and Handover imply it.
+	// Local stores the blocks on this node even if a peer has them. Otherwise those get OutcomeExists. Set it if
+	// the priority of the commit must apply to them. Durable and Handover imply it.
 	Local bool
 	// Region, if set, already contains the pages, at one entry of Blocks per hash. The reservation
 	// then has no memory to fill.

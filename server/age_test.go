@@ -68,7 +68,7 @@ func (s *testStore) startWithTenants(t *testing.T, name, join string, limit func
 		limit(cfg)
 	})
 
-	// A new member refuses grants and new limits until it knows the cluster version.
+	// A new member refuses new limits until it knows the cluster version.
 	testutil.Eventually(t, "the node is ready", func() bool { return n.Monitor().NotReady() == "" })
 	n.c, n.a = n.client(t, client.Config{Engine: "test", Token: tokenA}), n.adminClient(t)
 	return n
@@ -88,7 +88,7 @@ func maxAgeOfA(age time.Duration) func(*config.Config) {
 	return func(cfg *config.Config) { cfg.Tenants[0].MaxAge = age }
 }
 
-// Granted, uploaded, drained and dropped blocks leave a running node, a restarted one and the bucket.
+// Uploaded, drained and dropped blocks leave a running node, a restarted one and the bucket.
 func testStoreErasesExpiredPages(t *testing.T, s *testStore) {
 	testutil.SkipIfShort(t)
 	x := s.startWithTenants(t, "x", "", maxAgeOfA(time.Hour))
@@ -98,7 +98,6 @@ func testStoreErasesExpiredPages(t *testing.T, s *testStore) {
 	otherNS := other.register(t, "m", 10000)
 	other.store(t, otherNS, kept)
 
-	must(y.Hierarchy().Grant(ns, stored[:2], time.Hour, 0))
 	y.store(t, ns, stored)
 	y.drainToPeers(t)
 	s.awaitPlaces(t, "bucket x y", stored, x, y)
@@ -134,12 +133,11 @@ func testStoreLacksRAMOnlyTenants(t *testing.T, s *testStore) {
 	}
 	s.awaitPlaces(t, "", before, x)
 
-	// A drain moves a session and a grant to the peer's RAM.
+	// A drain moves a session and other blocks to the peer's RAM.
 	uploads := s.packWrites.Load()
 	y := s.startWithTenants(t, "y", x.PeerAddr(), ramOnly)
 	y.reuse(t, y.register(t, "m", 10000), after)
 	y.reuse(t, ns, loose)
-	y.writeGranted(t, ns, loose)
 	session := must(y.c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns}))
 	if err := errors.Join(session.Append(0, after), session.Wait(t.Context())); err != nil {
 		t.Fatal(err)

@@ -91,7 +91,6 @@ var allowedCallers = map[string]roles{
 	"PagesService.Retain":                engines,
 	"PagesService.Demote":                engines,
 	"PagesService.Drop":                  engines,
-	"PagesService.Grant":                 engines,
 	"PagesService.ReadPages":             engines,
 	"PagesService.WritePages":            engines,
 	"PagesService.WritePages.header":     engines,

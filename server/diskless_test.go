@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
@@ -187,9 +186,8 @@ func TestDisklessMemberIsDrainedAndRestarted(t *testing.T) {
 		n := startMember(t, "diskless", peer.PeerAddr(), withoutDisks)
 		ns := n.register(t, "m", 4096)
 		peer.register(t, "m", 4096)
-		plain, granted, inSession := blockHashes(0, 20), blockHashes(100, 20), blockHashes(200, 20)
+		plain, inSession := blockHashes(0, 20), blockHashes(200, 20)
 		write(t, n.c, ns, plain)
-		n.writeGranted(t, ns, granted)
 		write(t, n.c, ns, inSession)
 		session := must(n.c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns}))
 		appendAll(t, session, inSession)
@@ -199,33 +197,13 @@ func TestDisklessMemberIsDrainedAndRestarted(t *testing.T) {
 		n.stop(t)
 		n = openMember(t, n.Config)
 		n.register(t, "m", 4096)
-		all := slices.Concat(plain, granted, inSession)
+		all := slices.Concat(plain, inSession)
 		testutil.Eventually(t, "all blocks hit",
 			func() bool { return fetchPrefix(t, n.c, ns, all, twoParts) == len(all) })
-		if got := len(peer.Hierarchy().GrantedBlocks()); got != len(granted) || reportsBrokenGrants(t, n.a) {
-			t.Errorf("the peer has %d of %d grants, or some count as broken", got, len(granted))
-		}
 		if info := must(peer.c.Session(t.Context(), "", "s")).GetSession(); info.OwnerName != "peer" {
 			t.Errorf("the session is on %s", info.OwnerName)
 		}
 	})
-}
-
-// Without its peer, the restarted node's replica cannot show that it has been drained.
-func TestDrainedMemberGrantsNothingAfterARestart(t *testing.T) {
-	testutil.SkipIfShort(t)
-	t.Parallel()
-	peer := startMember(t, "peer", "", withoutDisks)
-	n := startMember(t, "drained", peer.PeerAddr(), withoutDisks)
-	n.drainToPeers(t)
-	n.stop(t)
-	peer.stop(t)
-
-	n = openMember(t, n.Config)
-	got, err := n.c.Grant(t.Context(), n.register(t, "m", 4096), blockHashes(0, 20), time.Hour)
-	if got.Refusal != "draining" {
-		t.Errorf("Grant = %+v, %v; want the refusal of a draining node", got, err)
-	}
 }
 
 // Without a drain, a session keeps its hashes, and its pages only if it is mirrored.
@@ -238,8 +216,7 @@ func TestDisklessMemberIsRestarted(t *testing.T) {
 		awaitHealthy(t, n.a, 2)
 		ns := n.register(t, "m", 4096)
 		peer.register(t, "m", 4096)
-		granted, plain, mirrored := blockHashes(0, 20), blockHashes(100, 20), blockHashes(200, 20)
-		n.writeGranted(t, ns, granted)
+		plain, mirrored := blockHashes(100, 20), blockHashes(200, 20)
 		write(t, n.c, ns, plain)
 		write(t, n.c, ns, mirrored)
 
@@ -263,7 +240,6 @@ func TestDisklessMemberIsRestarted(t *testing.T) {
 			func() bool { return fetchPrefix(t, n.c, ns, mirrored, twoParts) == 20 })
 		n.expectHits(t, ns, plain, 0)
 		peer.expectHits(t, ns, plain, 0)
-		testutil.Eventually(t, "a warning", func() bool { return reportsBrokenGrants(t, n.a) })
 		testutil.Eventually(t, "the session's hashes", func() bool {
 			info, err := n.c.Session(t.Context(), "", "plain")
 			return err == nil && info.GetSession().GetBlocks() == uint64(len(plain))
@@ -301,17 +277,13 @@ func testStoreServesDisklessMembers(t *testing.T, s *testStore) {
 		withoutDisks(cfg)
 	})
 	second := s.start(t, func(cfg *config.Config) { cfg.Join = first.PeerAddr() })
-	ns, reused, granted := first.register(t, "m", 4096), blockHashes(0, 12), blockHashes(100, 12)
+	ns, reused := first.register(t, "m", 4096), blockHashes(0, 12)
 	first.store(t, ns, reused)
-	first.writeGranted(t, ns, granted)
-	first.awaitGrantsKept(t)
 
 	first = s.restart(t, first, 1)
 	for _, n := range []storeNode{first, second} {
 		n.register(t, "m", 4096)
-		for _, prompt := range [][]paging.BlockHash{reused, granted} {
-			testutil.Eventually(t, "hits", func() bool { return fetchPrefix(t, n.c, ns, prompt, twoParts) == 12 })
-		}
+		testutil.Eventually(t, "hits", func() bool { return fetchPrefix(t, n.c, ns, reused, twoParts) == 12 })
 	}
 	first.purge(t, paging.Selector{}, admin.PurgeDone)
 	if got := s.packs(t); len(got) != 0 {

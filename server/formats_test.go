@@ -12,5 +12,4 @@ func TestFrozenFormats(t *testing.T) {
 	model := &policy.Model{Shift: 1}
 	model.Classes[2].Hits[3] = 4.5
 	frozen.JSON(t, "eviction.json", savedLearned{Tenants: map[string]tier.Learned{"t": {RAM: model}}})
-	frozen.JSON(t, "grants.json", savedGrants{Tenants: map[string]tier.GrantEnds{"t": {1: 2}}})
 }

@@ -194,7 +194,6 @@ func (res *tenantResources) prepareExtremeFields(m rpcMethod, shape int) {
 	res.fields["namespace_id"] = ns
 	res.fields["block_hashes"] = hashes
 	res.fields["tiers"] = slices.Repeat([]byte{byte(kvtierv1.Tier_TIER_RAM)}, rows)
-	res.fields["lifetime"] = durationpb.New(time.Hour)
 	if m.Name() == "Prefetch" {
 		res.fields["timeout"] = durationpb.New(wire.MaxPrefetchTimeout) // so that its expiry hides no leak
 	}

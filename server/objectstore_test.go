@@ -91,10 +91,6 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"ErasesExpiredPages":        testStoreErasesExpiredPages,
 	"LacksRAMOnlyTenants":       testStoreLacksRAMOnlyTenants,
 	"KeyWithAnInheritedAge":     encrypted(testStorePassesOnTheAge),
-	"KeepsGrantsOfLostNodes":    testStoreKeepsTheGrantsOfLostNodes,
-	"KeyWithGrants":             encrypted(testStoreKeepsTheGrantsOfLostNodes),
-	"KeepsGrantsFromBreaking":   testStoreKeepsGrantsFromBreaking,
-	"TakesTheGrantsOfADrain":    testStoreTakesTheGrantsOfADrain,
 	"AppearsLate":               testStoreAppearsLate,
 }
 

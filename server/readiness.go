@@ -90,7 +90,6 @@ func (r *readiness) findNotReadyReason(ctx context.Context, node *cluster.Node, 
 	if !node.CaughtUp() {
 		return reasonReplicaBehind
 	}
-	node.FollowCordon()
 	if err := node.FollowVersion(); err != nil {
 		return err.Error()
 	}

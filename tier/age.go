@@ -82,11 +82,8 @@ func (c *catalog) expiryOf(b *block) uint32 {
 	return c.index.namespaceOf(b).tenant.quota.limits().expiry(b.lastUsed, b.diskCopy != 0)
 }
 
-// isExpired reports whether b expires within leadSeconds from now. A granted block gets its whole last second.
+// isExpired reports whether b expires within leadSeconds from now.
 func (c *catalog) isExpired(b *block, now, leadSeconds uint32) bool {
-	if b.has(granted) {
-		return c.expiryOf(b) < now
-	}
 	return c.expiryOf(b) <= now+leadSeconds
 }
 
@@ -106,7 +103,7 @@ func (c *catalog) inheritLastUse(b *block, lastUsed uint32) {
 	if c.index.namespaceOf(b).tenant.quota.MaxAge == 0 {
 		return
 	}
-	if lastUsed > b.lastUsed || (c.storedParts(b).IsEmpty() && !b.has(granted)) {
+	if lastUsed > b.lastUsed || c.storedParts(b).IsEmpty() {
 		b.lastUsed = min(lastUsed, nowSeconds())
 	}
 }

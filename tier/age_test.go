@@ -40,10 +40,6 @@ func TestExpiredBlocksAreNeverServed(t *testing.T) {
 		"fetch":  {true, func(c *testCache, h hashes) bool { return c.fetchPrefixLen(h) > 0 }},
 		"write":  {true, func(c *testCache, h hashes) bool { return c.putPrefix(h)[0] == paging.OutcomeExists }},
 		"lookup": {false, func(c *testCache, h hashes) bool { return c.lookupPrefixLen(h) > 0 }},
-		"grant": {true, func(c *testCache, h hashes) bool {
-			result, _ := c.Grant(c.nsID, h, time.Hour, 0)
-			return result.StoredBlocks > 0
-		}},
 		"retain": {false, func(c *testCache, h hashes) bool {
 			out, _ := c.Retain(c.nsID, h, paging.Retention{Priority: 100}, tier.RetainReplace)
 			return out[0] == paging.ItemAccepted
@@ -92,8 +88,8 @@ func TestExpiredBytesLeaveRAM(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		present := presentBlocks{}
 		cache.WatchPresence(cache.ns.Tenant, present)
-		old, leased, granted := promptHashes(1, 30), promptHashes(2, 2), promptHashes(3, 2)
-		cache.putDurable(slices.Concat(old, leased, granted))
+		old, leased := promptHashes(1, 30), promptHashes(2, 2)
+		cache.putDurable(slices.Concat(old, leased))
 
 		// Keep a view of the slots. Some are freed before the tenant has a maximum age.
 		var slots [][]byte
@@ -107,10 +103,9 @@ func TestExpiredBytesLeaveRAM(t *testing.T) {
 		cache.Tick()
 
 		cache.setLimits(tier.Quota{MaxAge: time.Minute})
-		cache.Grant(cache.nsID, granted, time.Hour, 0)
 		cache.tickEverySecond(time.Minute)
-		if present[old[0]] || present[old[29]] || present[leased[0]] || !present[granted[0]] {
-			t.Error("only the granted blocks should be present in their last second")
+		if present[old[0]] || present[old[29]] || present[leased[0]] {
+			t.Error("an expired block is listed as present")
 		}
 
 		cache.tickEverySecond(2 * time.Minute)
@@ -122,7 +117,7 @@ func TestExpiredBytesLeaveRAM(t *testing.T) {
 				t.Errorf("slot %d is not erased", i)
 			}
 		}
-		if m := cache.Metrics(); m.Blocks != 0 || m.ExpiredBlocks != 34 || disk.Usage().Pages != 0 {
+		if m := cache.Metrics(); m.Blocks != 0 || m.ExpiredBlocks != 32 || disk.Usage().Pages != 0 {
 			t.Errorf("%d blocks and %d pages on disk remain; %d expired", m.Blocks, disk.Usage().Pages, m.ExpiredBlocks)
 		}
 	})
@@ -170,7 +165,6 @@ func TestSettingTheClockBackRenewsNoAge(t *testing.T) {
 func TestRAMOnlyBlocksReachNoDisk(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		before, after := promptHashes(1, 4), promptHashes(2, 4)
-		cache.Grant(cache.nsID, before, time.Hour, 0)
 		cache.putDurable(before)
 		cache.setLimits(tier.Quota{RAMOnly: true})
 		disk.SetStore(func(context.Context, []storage.Page) error {
@@ -182,7 +176,6 @@ func TestRAMOnlyBlocksReachNoDisk(t *testing.T) {
 		if err := cache.SetQuotas(nil); err != nil {
 			t.Fatal(err)
 		}
-		cache.Grant(cache.nsID, after, time.Hour, 0)
 		written := cache.putDurable(after)
 		demoted, _ := cache.Demote(cache.nsID, after, paging.TierRAM)
 		flushed, _ := cache.Cluster().RequestFlush(cache.nsID, after)
@@ -190,12 +183,16 @@ func TestRAMOnlyBlocksReachNoDisk(t *testing.T) {
 			t.Errorf("written: %v, demoted: %v, flushed: %v", written, demoted, flushed)
 		}
 
+		if hits := cache.fetchPrefixLen(after); hits != len(after) {
+			t.Errorf("%d blocks hit, want %d", hits, len(after))
+		}
+
 		for id := range 20 {
 			cache.putPrefix(promptHashes(10+id, 16))
 			cache.tickEverySecond(time.Second)
 		}
-		if hits := cache.fetchPrefixLen(after); hits != 4 || disk.Usage().Pages != 0 {
-			t.Errorf("%d granted blocks hit, and %d pages are on disk", hits, disk.Usage().Pages)
+		if pages := disk.Usage().Pages; pages != 0 {
+			t.Errorf("%d pages are on disk", pages)
 		}
 	})
 }

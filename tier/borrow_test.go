@@ -112,7 +112,6 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, "write"},
 		"session":        {func(c *testCache) { _ = c.Adopt(c.nsID, hashes, false) }, "session"},
 		"handover":       {read(tier.FetchRequest{Handover: true, SkipHitStats: true}), "handover"},
-		"grant":          {func(c *testCache) { _, _ = c.Grant(c.nsID, hashes, time.Hour, 0) }, "grant"},
 		"priority": {
 			func(c *testCache) { c.retain(hashes, paging.Retention{Priority: 1}, tier.RetainRaise) }, "priority",
 		},

@@ -8,8 +8,8 @@ type Cluster struct{ h *Hierarchy }
 // Cluster returns the operations for the node's cluster.
 func (h *Hierarchy) Cluster() Cluster { return Cluster{h} }
 
-// Uploads has the operations that only the object store needs: taking blocks (uploads.go) and grants (grants_move.go)
-// from their queues, and reporting the results. It shares the Hierarchy's lock, and is safe for concurrent use.
+// Uploads has the operations that only the object store needs: taking blocks from their queues, and
+// reporting the results (uploads.go). It shares the Hierarchy's lock, and is safe for concurrent use.
 type Uploads struct{ h *Hierarchy }
 
 // Uploads returns the operations for the node's object store.

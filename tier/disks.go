@@ -121,10 +121,6 @@ func (d *disk) writable(now time.Time) bool {
 
 // withinBudget reports whether the write budget allows one more write of the given size and urgency.
 func (d *disk) withinBudget(now time.Time, t *tenant, bytes int64, u urgency) bool {
-	if u == flushGranted {
-		spent, limit := d.WriteBudget.Usage(now)
-		return limit == 0 || spent+d.writingBytes+bytes <= limit
-	}
 	return d.WriteBudget.Allows(now, t.name, d.writingBytes+bytes, u > flushEventually)
 }
 

@@ -20,7 +20,6 @@
 // Partial blocks of recurrent models stay in RAM, and are low-value once superseded (partial.go).
 // RAM first evicts the blocks that an exclusive engine holds and will save again (engines.go).
 // Blocks that another engine is about to read go last (handover.go).
-// Blocks that have been granted a lifetime are not evicted from the last level at all (grants.go).
 // Blocks that the object store should receive are queued, but never pinned (uploads.go).
 // A tenant's maximum age overrides every rank (age.go).
 //

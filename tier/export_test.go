@@ -69,24 +69,6 @@ func (h *Hierarchy) CheckInvariants() {
 		assertf(t.exclusiveEngines == exclusiveEngines[t], "tenant %s miscounts its exclusive engines", t.name)
 	}
 
-	var grantedBytes int64
-	saltedBytes := map[SaltHash]int64{}
-	for _, g := range c.index.grants {
-		grantedBytes += int64(g.units) * paging.UnitBytes
-		saltedBytes[g.salt] += int64(g.units) * paging.UnitBytes
-	}
-	for _, t := range h.namespaces.tenants {
-		grantedBytes -= t.grants.Bytes
-		for salt, held := range t.grants.bySalt {
-			assertf(held.bytes > 0, "salt %x has an entry but no grant", salt)
-			saltedBytes[salt] -= held.bytes
-		}
-	}
-	for salt, bytes := range saltedBytes {
-		assertf(salt == 0 || bytes == 0, "%d granted bytes are not charged to salt %x", bytes, salt)
-	}
-	assertf(grantedBytes == 0, "%d granted bytes are not charged", grantedBytes)
-
 	// Check each block, and that the write-back queues hold exactly the dirty blocks that are not
 	// being flushed.
 	perNamespace := map[*namespace]int{}
@@ -154,12 +136,6 @@ func (h *Hierarchy) checkBlock(b *block) {
 	reserved, loading := c.index.reserved[id].parts, h.scheduler.arrivingPartsLocked(c.ram, b)
 	assertf(!reserved.Overlaps(c.ram.parts(b)), "block %d: a resident part is reserved", id)
 	assertf(!reserved.Overlaps(loading), "block %d: a reserved part is being loaded", id)
-	assertf(b.has(granted) == hasKey(c.index.grants, id), "block %d: the granted flag disagrees with index.grants", id)
-	if g, isGranted := c.index.grants[id]; isGranted {
-		assertf(c.holder(&g).copyOf(b).has(holdsGrant), "block %d is granted but not held", id)
-		isWritten := !g.onDisk || c.partsMissingBelow(c.ram, b).IsEmpty()
-		assertf(isWritten || !c.ram.evictable(b), "block %d is granted but may be evicted before it is written", id)
-	}
 	if cp := c.ram.copyOf(b); cp != nil {
 		pinnedAndDirty := cp.pins > 0 && cp.dirty != notDirty
 		assertf(!cp.has(flushing) || pinnedAndDirty, "block %d is flushing but unpinned or clean", id)
@@ -201,7 +177,6 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 		assertf(blockCopy.block == b.id && blockCopy.bytes() == ns.slotBytesOf(present),
 			"%s: %+v with parts %v", label, *blockCopy, present)
 		assertf(!present.Overlaps(arriving), "%s: a present part is arriving", label)
-		assertf(!blockCopy.has(holdsGrant) || (b.has(granted) && blockCopy.pins > 0), "%s holds no grant", label)
 		assertf(blockCopy.has(prefetched) == hasKey(h.retention.prefetches.byCopy, copyKey{b.id, lvl}),
 			"%s: the prefetched flag is wrong", label)
 		if blockCopy.pins == 0 {
@@ -344,16 +319,6 @@ func (h *Hierarchy) Hits(ns paging.NamespaceID, hash paging.BlockHash) (hits int
 	return hits
 }
 
-// SaltBytes returns the granted bytes that are charged to a salt.
-func (h *Hierarchy) SaltBytes(salt SaltHash) (bytes int64) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for _, t := range h.namespaces.tenants {
-		bytes += t.grants.bySalt[salt].bytes
-	}
-	return bytes
-}
-
 // LockCost returns the estimated cost of all work under the lock so far.
 func (h *Hierarchy) LockCost() int {
 	h.mu.Lock()
@@ -373,25 +338,6 @@ func (h *Hierarchy) FollowClock(seconds uint32) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.followClockLocked(seconds)
-}
-
-// StepClock makes it appear that the wall clock has just been stepped by d, which fake time cannot do. It moves the
-// times that the grants have recorded the other way.
-func (h *Hierarchy) StepClock(d time.Duration) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	c, step := h.catalog, uint32(int64(d/time.Second))
-	c.grants.reviewedAt -= step
-	clear(c.grants.due)
-	for id, g := range c.index.grants {
-		b := c.index.at(id)
-		c.accountGrant(b, &g, -1)
-		b.lastUsed, g.until, g.reviewAt = b.lastUsed-step, g.until-step, g.reviewAt-step
-		c.accountGrant(b, &g, 1)
-		c.index.grants[id] = g
-		c.grants.due[g.reviewAt] = append(c.grants.due[g.reviewAt], b.ref())
-	}
 }
 
 // RefetchBacklog returns the sum of the refetch queues' counts, which is 0 when they are idle.
@@ -422,15 +368,11 @@ func (pinned *PinnedPages) Damaged(row, column int) {
 	h.catalog.discardPage(pinned.level, h.catalog.index.at(pinned.ids[row]), pinned.Parts.PartAt(column))
 }
 
-// Bookkeeping returns the entries of the tables that count against no budget: the blocks that the windowTracker
-// remembers, and the scheduled reviews of grants.
+// Bookkeeping returns the number of blocks that the windowTracker remembers, which count against no budget.
 func (h *Hierarchy) Bookkeeping() (entries int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for _, refs := range h.catalog.grants.due {
-		entries += len(refs)
-	}
-	return entries + h.windows.endBlocks
+	return h.windows.endBlocks
 }
 
 // Waiters returns how many rows wait for the transfer of a block to RAM.

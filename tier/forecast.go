@@ -34,8 +34,8 @@ type Admission struct {
 }
 
 // AdmitLoad decides whether a hit would arrive within maxWait, or admits it regardless if that is 0. It always admits
-// the leading blocks that are in memory or have a grant. Later forecasts count the admitted bytes until they have
-// been read, or until EndLoad or RemoveEngine.
+// the leading blocks that are in memory. Later forecasts count the admitted bytes until they have been read,
+// or until EndLoad or RemoveEngine.
 //
 // It uses the request's Namespace, Hashes, FirstBlock, Parts, NUMANodes, Engine and Load. It leaves nothing pinned,
 // and waits for less than half a second. It returns the errors of Lookup.
@@ -54,7 +54,7 @@ func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait tim
 	}
 
 	reads := f.planReadsLocked(ctx)
-	certainRows := f.planLocked(max(reads.firstRow, f.grantedRowsLocked(f.plannedRows)))
+	certainRows := f.planLocked(reads.firstRow)
 	if maxWait > 0 && certainRows < f.plannedRows {
 		f.tryDisksLocked(ctx, reads, maxWait)
 	}

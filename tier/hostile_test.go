@@ -52,30 +52,6 @@ func TestLongWindowsHaveBoundedCost(t *testing.T) {
 	}
 }
 
-func TestWithdrawnGrantsAreForgotten(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cache := openCache(t, singlePartNamespace(4*kib), 8*mib, tier.Config{})
-		grant := func(hashes []paging.BlockHash) {
-			if result, err := cache.Grant(cache.nsID, hashes, time.Hour, 0); err != nil || result.Lifetime == 0 {
-				t.Fatal(result, err)
-			}
-		}
-
-		grant(promptHashes(1, 10))
-		for range 50 {
-			grant(promptHashes(2, 100))
-			if err := cache.WithdrawGrant(cache.nsID, promptHashes(2, 100)); err != nil {
-				t.Fatal(err)
-			}
-		}
-		time.Sleep(time.Second)
-		cache.Tick()
-		if entries := cache.Bookkeeping(); entries != 10 {
-			t.Errorf("%d reviews are scheduled for 10 grants", entries)
-		}
-	})
-}
-
 func TestRepeatedHashesShareOneLoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := newFakeDisk(64 * mib)

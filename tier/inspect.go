@@ -28,7 +28,7 @@ type BlockInfo struct {
 	Position int
 	Hits     int
 	Priority int // current retention priority; -1 for a low-value block
-	Leases   int // pins on the RAM copy: leases, grants, loads and flushes
+	Leases   int // pins on the RAM copy: leases, loads and flushes
 	Idle     time.Duration
 	Retained time.Duration // remaining retention TTL; 0 if there is none
 }

@@ -2,7 +2,6 @@ package tier_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -14,7 +13,6 @@ import (
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
 	"github.com/kvtier/kvtier/tier/storage"
-	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
 // These tests cover the admission and the order of loads, in fake time. A hit has hitBlocks blocks on two ranks, and
@@ -264,28 +262,6 @@ func TestFailedTrialDecidesTheRestOfABurst(t *testing.T) {
 	})
 }
 
-func TestGrantForcesALoadAfterARestart(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		ns, disk := singlePartNamespace(256*kib), tiertest.NewMap(64*mib)
-		ns.Layout.Parts[0].BlocksPerPage = 4 // the other rows have no record on the disk
-		cache := openCache(t, ns, 16*mib, tier.Config{}, disk)
-		cache.putGranted(promptHashes(1, hitBlocks))
-		cache.putPrefix(promptHashes(2, hitBlocks))
-		cache.putPrefix(promptHashes(3, hitBlocks))
-		if err := errors.Join(cache.Close(t.Context()), disk.Close()); err != nil {
-			t.Fatal(err)
-		}
-
-		cache = openCache(t, ns, 16*mib, tier.Config{}, limitReads(&tiertest.Faulty{Durable: disk.Reopen()}, 256*kib))
-		cache.fetchPrefixLen(promptHashes(3, hitBlocks))
-		for id := 1; id <= 2; id++ {
-			if got := cache.admit(id, dueIn(id, 0), time.Second); got.Declined != (id == 2) {
-				t.Errorf("prompt %d: got %+v", id, got)
-			}
-		}
-	})
-}
-
 func TestLightTrafficDoesNotKeepAStaleRate(t *testing.T) {
 	withHitsOnDisk(t, 2, 128*mib, func(t *testing.T, cache *testCache) {
 		limitReads(cache.disk, hitBytes/8)
@@ -303,7 +279,7 @@ func TestLightTrafficDoesNotKeepAStaleRate(t *testing.T) {
 	})
 }
 
-func TestDeclinedLoadKeepsItsResidentAndGrantedBlocks(t *testing.T) {
+func TestDeclinedLoadKeepsItsResidentBlocks(t *testing.T) {
 	withHitsOnDisk(t, 2, 128*mib, func(t *testing.T, cache *testCache) {
 		hashes := promptHashes(1, hitBlocks)
 		limitReads(cache.disk, hitBytes/8)
@@ -312,13 +288,6 @@ func TestDeclinedLoadKeepsItsResidentAndGrantedBlocks(t *testing.T) {
 		cache.fetchPrefixLen(hashes[:4])
 		if got := cache.admit(1, dueIn(1, 0), time.Second); !got.Declined || got.Blocks != 4 {
 			t.Errorf("with 4 blocks in RAM: got %+v", got)
-		}
-		for _, blocks := range []int{12, hitBlocks} {
-			cache.ask(hashes[:blocks], tier.NotRefused)
-			got := cache.admit(1, dueIn(blocks, 0), time.Second)
-			if got.Declined != (blocks < hitBlocks) || got.Blocks != blocks {
-				t.Errorf("with %d blocks under a grant: got %+v", blocks, got)
-			}
 		}
 	})
 }

@@ -57,13 +57,9 @@ type modelTest struct {
 	reservations   []openReservation
 	prefetches     []*tier.PrefetchHandle
 
-	limits        tier.Quota
-	disks         []storage.Durable
-	mayFailDisk   bool
-	diskHasFailed bool // which may break grants
-	stepStart     time.Time
-	usedBefore    map[paging.BlockHash]time.Time // no use was later
-	promises      map[paging.BlockHash]promise
+	limits     tier.Quota
+	disks      []storage.Durable
+	usedBefore map[paging.BlockHash]time.Time // no use was later
 
 	peer           *fakePeer // nil without one
 	onPeer         map[paging.BlockHash]paging.PartSet
@@ -154,7 +150,6 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 			stored:         map[paging.BlockHash]paging.PartSet{},
 			limits:         setup.limits,
 			usedBefore:     map[paging.BlockHash]time.Time{},
-			promises:       map[paging.BlockHash]promise{},
 		}
 
 		cfg := tier.Config{IncompleteTimeout: time.Hour, FlushDelay: time.Second}
@@ -177,11 +172,7 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 		m.testCache = openCache(t, ns, setup.ramBytes, cfg, m.disks...)
 		m.setLimits(setup.limits)
 		m.engines = [2]tier.EngineID{m.AddEngine(), m.AddEngine()}
-		rounds := testutil.Rounds(120, 480)
-		for i := range rounds {
-			// A failed disk excuses broken grants, so some runs start without faults.
-			m.mayFailDisk = setup.limits.MaxAge == 0 || i > rounds/2
-			m.stepStart = time.Now()
+		for range testutil.Rounds(120, 480) {
 			m.forgetExpired(false /* hasTicked */)
 			m.step()
 			if setup.hasPeer {
@@ -191,7 +182,7 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 			}
 			synctest.Wait()
 			m.CheckInvariants()
-			m.checkPromises()
+			m.checkRAMOnly()
 		}
 
 		// Release everything and check that nothing leaked.
@@ -230,7 +221,7 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 // step performs one random operation.
 func (m *modelTest) step() {
 	m.write.Engine = m.randomEngine()
-	switch op := m.rng.IntN(145); {
+	switch op := m.rng.IntN(130); {
 	case op < 25:
 		m.randomPut()
 	case op < 50:
@@ -247,16 +238,14 @@ func (m *modelTest) step() {
 		m.randomPrefetch()
 	case op < 95:
 		m.randomFault()
-	case op < 110:
-		m.randomGrant()
-	case op < 114:
+	case op < 99:
 		// Without a Tick, the next request must notice what has expired.
 		time.Sleep(time.Duration(m.rng.IntN(5000)) * time.Millisecond)
-	case op < 129:
+	case op < 114:
 		m.randomMark()
-	case op < 134:
+	case op < 119:
 		m.randomLowering()
-	case op < 139:
+	case op < 124:
 		m.randomDrain()
 	default:
 		time.Sleep(time.Duration(m.rng.IntN(3000)) * time.Millisecond)
@@ -401,9 +390,6 @@ func (m *modelTest) randomFetch() {
 	pinned := m.fetch(ctx, req)
 	m.checkFetchResult(pinned, req)
 	m.recordUse(hashes)
-	if req.Mode == tier.ModePrefix && req.Parts == m.ns.Layout.AllParts() {
-		m.renewPromises(hashes[:pinned.UsableBlocks])
-	}
 	m.heldFetches = append(m.heldFetches, heldFetch{pinned, hashes})
 	if len(m.heldFetches) > 8 || m.rng.IntN(2) == 0 {
 		m.releaseFetch(0)
@@ -550,13 +536,13 @@ func (m *modelTest) randomCommit(i int) {
 	}
 }
 
-// randomBlockOp applies Drop, Demote, Grant, Retain, Lookup, a peer read or Keep to a random range.
+// randomBlockOp applies Drop, Demote, Retain, Lookup, a peer read or Keep to a random range.
 func (m *modelTest) randomBlockOp() {
-	hashes, first := m.randomRange()
+	hashes, _ := m.randomRange()
 	hashes = hashes[:1+m.rng.IntN(len(hashes))]
 	var out []paging.ItemOutcome
 	var err error
-	switch m.rng.IntN(7) {
+	switch m.rng.IntN(6) {
 	case 0:
 		if out, err = m.Drop(m.nsID, hashes); err == nil {
 			for i, hash := range hashes {
@@ -566,26 +552,17 @@ func (m *modelTest) randomBlockOp() {
 	case 1:
 		out, err = m.Demote(m.nsID, hashes, []paging.Tier{paging.TierRAM, paging.TierHBM}[m.rng.IntN(2)])
 	case 2:
-		if first == 0 {
-			m.grant(hashes, 0)
-		} else {
-			for _, hash := range hashes {
-				delete(m.promises, hash)
-			}
-			err = m.WithdrawGrant(m.nsID, hashes)
-		}
-	case 3:
 		out, err = m.Retain(m.nsID, hashes, paging.Retention{
 			Priority: uint8(m.rng.IntN(120)),
 			TTL:      time.Duration(m.rng.IntN(3)) * time.Second,
 			LowValue: m.rng.IntN(4) == 0,
 		}, tier.RetainMode(m.rng.IntN(3)))
-	case 4:
+	case 3:
 		_, err = m.Lookup(tier.FetchRequest{Namespace: m.nsID, Hashes: hashes})
-	case 5:
+	case 4:
 		m.readAsPeer(hashes)
 		m.recordUse(hashes)
-	case 6:
+	case 5:
 		m.offerToPeers()
 		err = m.Cluster().Keep(m.nsID, hashes)
 	}
@@ -618,7 +595,6 @@ func (m *modelTest) offerToPeers() {
 // recordDrop removes a block from the model and from open reservations.
 func (m *modelTest) recordDrop(hash paging.BlockHash, o paging.ItemOutcome) {
 	delete(m.stored, hash)
-	delete(m.promises, hash)
 	for _, pending := range m.reservations {
 		pending.droppedHashes[hash] = pending.droppedHashes[hash] || o != paging.ItemMissing
 	}
@@ -664,11 +640,10 @@ var errDisk = errors.New("test: the disk fails")
 
 // randomFault injects or clears a disk fault.
 func (m *modelTest) randomFault() {
-	if m.faultyDisk == nil || !m.mayFailDisk {
+	if m.faultyDisk == nil {
 		return
 	}
 
-	m.diskHasFailed = true
 	m.clearFaults()
 	var calls atomic.Int64
 	failEveryThirdCall := func(err error) error {

@@ -225,8 +225,6 @@ func (n *scriptedNode) execute(c *scriptCommand) {
 			RefreshOnHit: c.HasArg("refresh"),
 			LowValue:     c.HasArg("low"),
 		}, tier.RetainReplace)
-	case "grant":
-		_, err = n.Grant(n.nsID, blocks, time.Hour, 0)
 	case "handover":
 		read.Migration, read.Handover = true, true
 		n.fetch(t.Context(), read).Release()

@@ -107,28 +107,6 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 	}
 }
 
-// A tenant cannot be granted the space of one that has not written yet, and keeps its grants when that one does.
-func TestGrantsOfOneTenantLeaveRoomForAnother(t *testing.T) {
-	t.Parallel()
-	const pageBytes = 64 << 10
-	for _, disks := range [][]storage.Durable{nil, {tiertest.NewMap(64 * pageBytes)}} {
-		ns := singlePartNamespace(pageBytes)
-		ns.Tenant = "a"
-		cache := &testCache{t: t, ns: ns, ram: openSharedRAM(t, "a", "b")}
-		cache.start(tier.Config{Arena: cache.ram, Quotas: map[string]tier.Quota{"a": {}, "b": {}}}, disks...)
-		cache.ask(promptHashes(1, 17), tier.RefusedSpace)
-		cache.putGranted(promptHashes(1, 16))
-		cache.overload(100, 300)
-
-		other := cache.asTenant("b")
-		other.putGranted(promptHashes(1, 16))
-		other.overload(100, 300)
-		if got := cache.fetchPrefixLen(promptHashes(1, 16)) + other.fetchPrefixLen(promptHashes(1, 16)); got != 32 {
-			t.Errorf("with %d disks, %d of 32 granted blocks hit", len(disks), got)
-		}
-	}
-}
-
 // openSharedRAM opens a 16 MiB arena that the given tenants share without quotas.
 func openSharedRAM(t *testing.T, tenants ...string) *ram.Arena {
 	t.Helper()

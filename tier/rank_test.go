@@ -77,7 +77,7 @@ type rankedLevel struct {
 }
 
 // Blocks of random sizes and ranks pass through a full tier, one at a time. Whatever a write evicts, no block of a
-// lower rank may be left in its place. A second run adds grants and a maximum age, which must hold too.
+// lower rank may be left in its place. A second run adds a maximum age, which must hold too.
 func TestHigherRankProtects(t *testing.T) {
 	const budget = 4 * mib
 	isInRAM := func(cache *testCache, id paging.BlockID) bool {
@@ -121,7 +121,7 @@ func TestHigherRankProtects(t *testing.T) {
 			mayKeepSmaller: true,
 		},
 	} {
-		for suffix, maxAge := range map[string]time.Duration{"": 0, "-with-grants": time.Minute} {
+		for suffix, maxAge := range map[string]time.Duration{"": 0, "-with-max-age": time.Minute} {
 			t.Run(name+suffix, func(t *testing.T) {
 				rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
 				synctest.Test(t, func(t *testing.T) { level.check(t, rng, name, maxAge) })
@@ -130,7 +130,7 @@ func TestHigherRankProtects(t *testing.T) {
 	}
 }
 
-// check implements TestHigherRankProtects. With a maximum age, it also grants lifetimes.
+// check implements TestHigherRankProtects.
 func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string, maxAge time.Duration) {
 	var models []*testCache
 	pageBytes := map[paging.NamespaceID]uint64{}
@@ -147,7 +147,7 @@ func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string, maxAge
 	models[0].setLimits(tier.Quota{MaxAge: maxAge, RAMOnly: level.ramOnly})
 
 	evictions := 0
-	writtenAt, grantedUntil := map[paging.BlockID]time.Time{}, map[paging.BlockID]time.Time{}
+	writtenAt := map[paging.BlockID]time.Time{}
 	for i := range testutil.Rounds(240, 1500) {
 		time.Sleep(time.Duration(rng.IntN(1000)) * time.Millisecond)
 		models[0].Tick()
@@ -158,19 +158,11 @@ func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string, maxAge
 			if level.holds(models[0], b.ID) {
 				ranks[b.ID] = b.Rank
 			}
-			if age := time.Since(writtenAt[b.ID]); maxAge > 0 && age >= maxAge+ageSlack {
+			if age := time.Since(writtenAt[b.ID]); maxAge > 0 && age >= maxAge {
 				t.Fatalf("a block of rank %d is still stored after %v", b.Rank, age)
 			}
 			if _, onDisk := models[0].Resident(b.ID); level.ramOnly && !onDisk.IsEmpty() {
 				t.Fatalf("a RAM-only block of rank %d is on the disk", b.Rank)
-			}
-			if name == "hbm" && ranks[b.ID] == tier.RankGranted {
-				ranks[b.ID] = 0 // a grant counts only in the last tier
-			}
-		}
-		for id, until := range grantedUntil {
-			if rank := models[0].BlockState(id).Rank; time.Now().Before(until) && rank != tier.RankGranted {
-				t.Fatalf("a block that is granted for another %v has rank %d", time.Until(until), rank)
 			}
 		}
 
@@ -181,14 +173,6 @@ func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string, maxAge
 		}[rng.IntN(7)]
 		cache.write.Handover = rng.IntN(8) == 0
 		start, id := time.Now(), paging.BlockID{Namespace: cache.nsID, Hash: block[0]}
-		if maxAge > 0 && retention == (paging.Retention{}) && !cache.write.Handover && rng.IntN(4) == 0 {
-			lifetime := time.Duration(1+rng.IntN(90)) * time.Second
-			result, err := cache.Grant(cache.nsID, block, lifetime, tier.SaltHash(rng.IntN(3)))
-			if err != nil {
-				t.Fatal(err)
-			}
-			grantedUntil[id] = start.Add(result.Lifetime)
-		}
 		cache.put(block, 0, allParts, tier.CommitOptions{Durable: name == "disk", Retention: &retention})
 		if name == "hbm" {
 			promote := tier.FetchRequest{Hashes: block, Target: paging.TierHBM, Migration: true}

@@ -19,7 +19,7 @@ import (
 )
 
 // Concurrent callers with a working set far larger than the cache never see a wrong byte, and the
-// accounting stays consistent. Grants, the maximum age and the RAM-only setting hold meanwhile.
+// accounting stays consistent. The maximum age and the RAM-only setting hold meanwhile.
 func TestConcurrentUse(t *testing.T) {
 	seed := testutil.Seed(t)
 	for name, ns := range testNamespaces() {
@@ -58,14 +58,10 @@ func runConcurrently(t *testing.T, ns *paging.Namespace, seed uint64, limits tie
 		}
 	}
 
-	// The first grants precede the load, which may take all the space for grants.
 	workers := make([]*stressWorker, 8)
 	for g := range workers {
 		rng := rand.New(rand.NewPCG(seed, uint64(g)))
-		workers[g] = &stressWorker{testCache: cache, rng: rng, maxAge: limits.MaxAge, salt: tier.SaltHash(1 + g)}
-		if workers[g].grantOwnPrompt(); workers[g].own == nil {
-			t.Fatal("an empty cache has not taken a granted prompt")
-		}
+		workers[g] = &stressWorker{testCache: cache, rng: rng, maxAge: limits.MaxAge}
 	}
 
 	var wg sync.WaitGroup
@@ -109,55 +105,30 @@ type stressWorker struct {
 	*testCache
 	rng    *rand.Rand
 	maxAge time.Duration
-	salt   tier.SaltHash
 
-	// A granted prompt that no other worker uses, or nil, and the bounds of its last use.
-	own                   []paging.BlockHash
-	lifetime              time.Duration
-	usedAfter, usedBefore time.Time
+	// A prompt that no other worker uses, or nil, and a time by which its write had ended.
+	own        []paging.BlockHash
+	usedBefore time.Time
 }
 
-// grantOwnPrompt asks for a lifetime for a new prompt, and writes it.
-func (worker *stressWorker) grantOwnPrompt() {
-	hashes := promptHashes(100+worker.rng.IntN(1<<30), 2)
-	worker.own, worker.usedAfter = nil, time.Now()
-	result, err := worker.Grant(worker.nsID, hashes, time.Hour, worker.salt)
-	if err != nil {
-		worker.t.Error(err)
-	}
-	if result.Lifetime > 0 && allOutcomesAre(worker.putPrefix(hashes), paging.OutcomeCommitted) {
-		worker.own, worker.lifetime, worker.usedBefore = hashes, result.Lifetime, time.Now()
-	}
-}
-
-// checkOwnPrompt checks that the worker's prompt stays for its lifetime, and is not served after the maximum age.
+// checkOwnPrompt checks that the worker's prompt is not served after the maximum age, and then writes a new one.
 func (worker *stressWorker) checkOwnPrompt() {
-	if worker.own == nil {
-		worker.grantOwnPrompt()
+	if worker.maxAge == 0 {
 		return
 	}
-	if idle := time.Since(worker.usedBefore); worker.maxAge > 0 && idle >= worker.maxAge+ageSlack {
+	if worker.own != nil {
+		idle := time.Since(worker.usedBefore)
+		if idle < worker.maxAge {
+			return
+		}
 		if worker.fetchPrefixLen(worker.own) > 0 {
 			worker.t.Errorf("a prompt was served after %v without a use", idle)
 		}
-		worker.grantOwnPrompt()
-		return
 	}
 
-	isGranted := func() bool { return time.Since(worker.usedAfter) < worker.lifetime }
-	for i, hash := range worker.own {
-		want := worker.ns.Layout.PagesAt(i, worker.ns.Layout.AllParts())
-		if got := worker.residentParts(hash); !got.Contains(want) && isGranted() {
-			worker.t.Errorf("a granted block has only parts %v of %v", got, want)
-		}
-	}
-
-	if start := time.Now(); worker.rng.IntN(8) == 0 && isGranted() {
-		if err := worker.RenewGrant(worker.nsID, worker.own); err != nil {
-			worker.t.Error(err)
-		}
-		worker.usedAfter, worker.usedBefore = start, time.Now()
-	}
+	worker.own = promptHashes(100+worker.rng.IntN(1<<30), 2)
+	worker.putPrefix(worker.own)
+	worker.usedBefore = time.Now()
 }
 
 // step performs one random operation with a short random timeout.
@@ -171,7 +142,7 @@ func (worker *stressWorker) step() {
 	ctx, cancel := context.WithTimeout(worker.t.Context(), time.Duration(worker.rng.IntN(50))*time.Millisecond)
 	defer cancel()
 
-	switch worker.rng.IntN(11) {
+	switch worker.rng.IntN(10) {
 	case 0, 1, 2:
 		worker.write(ctx, hashes, first)
 	case 3:
@@ -197,8 +168,6 @@ func (worker *stressWorker) step() {
 		if _, err := worker.Demote(worker.nsID, hashes, paging.TierRAM); err != nil {
 			worker.t.Error(err)
 		}
-	case 6:
-		worker.grantSharedPrompt(ctx)
 	default:
 		pinned, err := worker.Fetch(ctx,
 			tier.FetchRequest{
@@ -218,20 +187,6 @@ func (worker *stressWorker) step() {
 		if !pinned.Release() {
 			worker.t.Error("a slot was reused while it was held")
 		}
-	}
-}
-
-// grantSharedPrompt asks for a lifetime for a prompt that all workers use. It then writes it, or withdraws the grant.
-func (worker *stressWorker) grantSharedPrompt(ctx context.Context) {
-	hashes := promptHashes(worker.rng.IntN(8), 1+worker.rng.IntN(6))
-	result, err := worker.Grant(worker.nsID, hashes, time.Second, tier.SaltHash(worker.rng.IntN(3)))
-	if result.Lifetime > 0 && worker.rng.IntN(3) == 0 {
-		err = worker.WithdrawGrant(worker.nsID, hashes)
-	} else {
-		worker.write(ctx, hashes, 0)
-	}
-	if err != nil {
-		worker.t.Error(err)
 	}
 }
 

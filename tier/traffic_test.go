@@ -220,12 +220,24 @@ func TestModelName(t *testing.T) {
 	}
 }
 
+// openWithDiskBlocks opens a cache whose RAM holds 63 blocks, with a disk of diskBlocks unless that is 0.
+func openWithDiskBlocks(t *testing.T, diskBlocks int64) *testCache {
+	t.Helper()
+	if diskBlocks == 0 {
+		return openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{})
+	}
+	disk := &tiertest.Faulty{Durable: tiertest.NewMap(diskBlocks * pageBytes)}
+	cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{}, disk)
+	cache.disk = disk
+	return cache
+}
+
 // A miss is new or evicted, also if the engine reports it only after storing the block.
 func TestMissesAreNewOrEvicted(t *testing.T) {
 	t.Parallel()
 	for _, diskBlocks := range []int64{0, 100} {
 		synctest.Test(t, func(t *testing.T) {
-			cache := openForGrants(t, diskBlocks, tier.Config{})
+			cache := openWithDiskBlocks(t, diskBlocks)
 			const prompts, turns, turnBlocks = 20, 5, 4
 			for turn := range turns {
 				for id := range prompts {
@@ -256,7 +268,7 @@ func TestMissesAreNewOrEvicted(t *testing.T) {
 func TestDroppedBlockIsNotCalledEvicted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		e := engineCalls{openForGrants(t, 1000, tier.Config{}), promptHashes(0, 8)}
+		e := engineCalls{openWithDiskBlocks(t, 1000), promptHashes(0, 8)}
 		e.putDurable(e.hashes)
 		for id := 1; e.countInRAM(e.hashes) > 0; id++ {
 			e.putDurable(promptHashes(id, 8))
@@ -280,7 +292,7 @@ func TestDroppedBlockIsNotCalledEvicted(t *testing.T) {
 func TestPrefetchedHitsCountForTheirSource(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		e := engineCalls{openForGrants(t, 100, tier.Config{}), promptHashes(0, 4)}
+		e := engineCalls{openWithDiskBlocks(t, 100), promptHashes(0, 4)}
 		e.putAndDemote(e.hashes)
 		e.prefetchAll(e.hashes)
 		e.read(4, tier.FetchRequest{SkipHitStats: true})

@@ -180,12 +180,6 @@ var windowRules = []struct {
 		_, err := w.Lookup(tier.FetchRequest{Namespace: w.nsID, Hashes: promptHashes(1, 32), Mode: tier.ModeSet})
 		w.noError(err)
 	}, []int{16, 32}},
-	{"a grant", func(w *windowNode) {
-		_, err := w.Grant(w.nsID, promptHashes(1, 16), time.Hour, 0)
-		w.noError(err)
-		w.request(48, 16, 32)
-		w.request(48)
-	}, []int{16, 48}},
 	{"a handover", func(w *windowNode) {
 		w.write.Handover = true
 		w.request(16)

@@ -63,7 +63,7 @@ bench-sessions: ## Compare rebalances and drains with doing nothing and with con
 		-args -results "$$(realpath -m $(RESULTS)/sessions.json)" -build '$(VERSION)' $(BENCHFLAGS)
 
 # The test suites run one small case of each study. Each Go test that calls testutil.StudyCases belongs here.
-GO_STUDIES := ClusterHitsLikeOneCache|SimulatorPredictsThreeNodes|WindowedPrefill|GrantsOnPublicTraces
+GO_STUDIES := ClusterHitsLikeOneCache|SimulatorPredictsThreeNodes|WindowedPrefill
 GO_STUDIES := $(GO_STUDIES)|HitRateMatchesTheSimulator|PartialBlocksDoNotHarm|PrefillUnderAWriteBudget|CapacityPredictsReplay
 
 bench-studies: build $(PINNED)/ready ## Run every case of the studies of hit rates, and check their bounds (needs the public traces)

@@ -48,7 +48,7 @@ func CopiedBytes(p *kvtierv1.PlanStatus) uint64 {
 	return max(p.GetRecord().GetCopiedBytes(), p.GetLive().GetDoneBytes())
 }
 
-// Drain migrates a node's sessions and grants, offers its other blocks to its peers, and removes it from
+// Drain migrates a node's sessions, offers its blocks to its peers, and removes it from
 // service. A drain that is done may have left blocks behind; see the record's RemainingBytes and Left.
 // It calls report with the proposal first and then with each status update, and returns
 // the final status. A dry run only reports the proposal.

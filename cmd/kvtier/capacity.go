@@ -17,7 +17,6 @@ import (
 	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
@@ -50,9 +49,9 @@ func newCapacity(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Short: "Predict the hit rate and the prefill for RAM and NVMe sizes",
 		Long: `Replay a trace through the eviction policy for every combination of --ram and --nvme, without
 starting a node. Report the token hit rate, the tokens that the engines compute, the disk writes
-per day and the busiest stage of the pipeline. Also report the space with which a node could grant
-each --lifetime to every request. Time saved is shown only with --prefill-rate. The bandwidths
-are assumptions, and their defaults describe one 8-GPU server. The planner is experimental.
+per day and the busiest stage of the pipeline. Time saved is shown only with --prefill-rate.
+The bandwidths are assumptions, and their defaults describe one 8-GPU server. The planner is
+experimental.
 
 A recording from kvtier trace record has the models' sizes, the nodes and the routing. Any other
 trace in the Mooncake JSON Lines format is replayed for a full-attention model: Llama 70B, or that of
@@ -108,8 +107,6 @@ recording. The exit code is 1 if no size reaches --target-hit-rate.`,
 	flags.Var(&f.network, "network-bandwidth", "network bandwidth per node")
 	flags.Float64Var(&f.cfg.TargetHitRate, "target-hit-rate", 0,
 		"find the smallest size with this token hit `fraction`")
-	flags.DurationSliceVar(&f.cfg.Lifetimes, "lifetime", []time.Duration{5 * time.Minute, 30 * time.Minute, time.Hour},
-		"prompt `lifetimes` for which to report the space that grants need")
 	flags.StringVar(&f.html, "html", "", "also write a report with plots to this `file`")
 	return cmd
 }
@@ -136,8 +133,6 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 		return errors.New("--target-hit-rate must be a fraction from 0 to 1")
 	case f.timeUnit <= 0:
 		return errors.New("--time-unit must be positive")
-	case slices.ContainsFunc(c.Lifetimes, func(d time.Duration) bool { return d <= 0 || d > tier.MaxLifetime }):
-		return fmt.Errorf("--lifetime must be positive and at most %v", tier.MaxLifetime)
 	case c.Nodes < 1 || c.Nodes > 1024:
 		return errors.New("--nodes must be 1 to 1024")
 	case changed("prefill-rate") && !(c.PrefillTokensPerSecond >= 1 && c.PrefillTokensPerSecond <= 1e12):
@@ -285,8 +280,6 @@ func (f *capacityFlags) print(out *cli.Output, report *capacity.Report) (err err
 	} else {
 		fmt.Fprintf(out.W, "%s\n\n", strings.Join(report.Inputs(), "\n"))
 		err = out.Table(report.Header(), report.Rows())
-		fmt.Fprintln(out.W)
-		err = errors.Join(err, out.Table(report.LifetimeHeader(), report.LifetimeRows()))
 	}
 
 	// A missed target turns the conclusion into the error, so that it is printed only once.

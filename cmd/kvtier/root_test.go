@@ -48,6 +48,8 @@ func TestExitCodes(t *testing.T) {
 		{"zzzzzzzz", exitUsage, "see kvtier --help"},
 		{"status now", exitUsage, "takes no argument"},
 		{"status --sockt x", exitUsage, "unknown flag"},
+		{"serve --salt-grant-share 0.5", exitUsage, "unknown flag: --salt-grant-share"},
+		{"capacity --trace chat --lifetime 5m", exitUsage, "unknown flag: --lifetime"},
 		{"status -o xml", exitUsage, "not table, json or yaml"},
 		{"status --socket a --address b", exitUsage, "mutually exclusive"},
 		{"status --token @/absent", exitUsage, "--token"},

@@ -196,57 +196,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: 'kvtier_grant_broken_tokens_total{job="kvtier", instance="a", tenant="t"}'
-        values: 16x40 32x40
-    alert_rule_test:
-      - alertname: KvtierGrantsBroken
-        eval_time: 5m
-        exp_alerts: &grants_broken
-          - exp_labels: {severity: warning, job: kvtier, instance: a, tenant: t}
-            exp_annotations:
-              summary: "Prompts of tenant t on a were lost before their granted lifetime ended."
-              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsbroken
-      - {alertname: KvtierGrantsBroken, eval_time: 35m}
-      - {alertname: KvtierGrantsBroken, eval_time: 45m, exp_alerts: *grants_broken}
-
-  - interval: 1m
-    input_series:
-      - series: 'kvtier_grant_requests_total{job="kvtier", instance="a", tenant="t", result="granted"}'
-        values: 0+90x80
-      - series: 'kvtier_grant_requests_total{job="kvtier", instance="a", tenant="t", result="draining"}'
-        values: 0+90x80
-      - series: 'kvtier_grant_requests_total{job="kvtier", instance="a", tenant="t", result="space"}'
-        values: 0+10x40 440+40x40
-    alert_rule_test:
-      - {alertname: KvtierGrantsRefused, eval_time: 40m}
-      - alertname: KvtierGrantsRefused
-        eval_time: 70m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: kvtier, instance: a, tenant: t}
-            exp_annotations:
-              summary: "a refuses over a fifth of the lifetimes that tenant t asks for."
-              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsrefused
-
-  - interval: 1m
-    input_series:
-      - series: 'kvtier_grant_held_tokens{job="kvtier", instance="a", tenant="t"}'
-        values: 1000x30 stale
-      - series: 'kvtier_grant_stored_tokens{job="kvtier", instance="a", tenant="t"}'
-        values: 360x30 stale
-      - series: 'kvtier_node_info{job="kvtier", instance="a"}'
-        values: 1x30 stale
-    alert_rule_test:
-      - {alertname: KvtierGrantsUnavailable, eval_time: 33m}
-      - alertname: KvtierGrantsUnavailable
-        eval_time: 40m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: kvtier, instance: a, tenant: t}
-            exp_annotations:
-              summary: "a is gone with 640 granted tokens of tenant t."
-              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsunavailable
-
-  - interval: 1m
-    input_series:
       - series: 'kvtier_cache_missed_tokens_total{job="kvtier", instance="a", tenant="t", model="m", reason="timeout"}'
         values: 0x29 0+20x60
       - series: 'kvtier_cache_missed_tokens_total{job="kvtier", instance="a", tenant="t", model="m", reason="not_found"}'
@@ -378,9 +327,6 @@ tests:
         values: 0+1000x90
       - series: 'kvtier_cache_misconfigured{job="kvtier", instance="salts", tenant="t", cause="unstable_hashes"}'
         values: 1x90
-      - series: 'kvtier_grant_requests_total{job="kvtier", instance="nearly-idle", tenant="t", result="salt_share"}'
-        values: 0+0.2x90
     alert_rule_test:
       - {alertname: KvtierStoredBlocksMiss, eval_time: 70m}
       - {alertname: KvtierEngineMisconfigured, eval_time: 70m}
-      - {alertname: KvtierGrantsRefused, eval_time: 70m}

@@ -14,7 +14,6 @@ import (
 	"runtime"
 	"slices"
 	"sync"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -51,9 +50,8 @@ type Config struct {
 	SizeOrigin string        // where the sizes come from, for the report
 	Warnings   []string      // what the trace lacks
 
-	RAM, NVMe     []int64         // bytes per node; every combination is simulated
-	TargetHitRate float64         // 0 for none
-	Lifetimes     []time.Duration // of grants, to be sized
+	RAM, NVMe     []int64 // bytes per node; every combination is simulated
+	TargetHitRate float64 // 0 for none
 }
 
 // Stage is the load on one step of the pipeline.
@@ -103,8 +101,7 @@ type Report struct {
 	// UnlimitedHitRate is reached with unlimited capacity. It is lower if forks lack their windows or states.
 	UnlimitedHitRate float64 `json:"unlimited_hit_rate"`
 
-	Points    []Point         `json:"points"` // by RAM, then NVMe
-	Lifetimes []LifetimeSpace `json:"lifetimes"`
+	Points []Point `json:"points"` // by RAM, then NVMe
 
 	TargetHitRate float64 `json:"target_hit_rate"`
 	// Smallest is the point with the least RAM, and then the least NVMe, that reaches the target.
@@ -141,14 +138,6 @@ func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*
 		for _, nvmeBytes := range slices.Compact(slices.Sorted(slices.Values(cfg.NVMe))) {
 			report.Points = append(report.Points, Point{RAMBytes: ramBytes, NVMeBytes: nvmeBytes})
 		}
-	}
-
-	for _, lifetime := range cfg.Lifetimes {
-		space, err := cfg.lifetimeSpace(lifetime)
-		if err != nil {
-			return nil, err
-		}
-		report.Lifetimes = append(report.Lifetimes, space)
 	}
 
 	// Each simulation writes only to its own point. mu serializes the progress calls.

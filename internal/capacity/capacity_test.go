@@ -4,7 +4,6 @@ import (
 	"math"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
@@ -153,34 +152,6 @@ func TestSweep(t *testing.T) {
 	if err := report.WriteHTML(&page); err != nil || strings.Count(page.String(), "<svg") != 3 ||
 		strings.Contains(page.String(), "<cycle>") {
 		t.Errorf("WriteHTML: error %v, want 3 plots and an escaped trace name in:\n%s", err, &page)
-	}
-}
-
-func TestLifetimeSpace(t *testing.T) {
-	// Each request has a shared block, one that repeats after 100 s, and a partial one.
-	cfg := twoPassConfig(0)
-	for i := range cfg.Requests {
-		r := &cfg.Requests[i]
-		r.InputTokens, r.Blocks = 2<<10+1, []uint64{1000, r.Blocks[0], uint64(2000 + i)}
-	}
-
-	for _, c := range []struct {
-		nodes    int
-		lifetime time.Duration
-		blocks   int64
-	}{
-		{1, 9 * time.Second, 1 + 10},
-		{1, 150 * time.Second, 1 + 100},
-		{1, time.Hour, 1 + 100},
-		{2, 9 * time.Second, 1 + 5},
-		{3, time.Hour, 1 + 67}, // a repeated prompt reaches another node
-	} {
-		cfg.Nodes, cfg.Route, cfg.Lifetimes = c.nodes, sim.RouteRoundRobin, []time.Duration{c.lifetime}
-		report, err := Sweep(t.Context(), cfg, func(int64, int64) {})
-		want := LifetimeSpace{c.lifetime.Seconds(), 2 * c.blocks << 20, c.lifetime == time.Hour}
-		if err != nil || report.Lifetimes[0] != want {
-			t.Errorf("%+v: got %+v, %v; want %+v", c, report.Lifetimes, err, want)
-		}
 	}
 }
 

@@ -18,18 +18,14 @@ import (
 
 const (
 	soakMaxAge        = 15 * time.Second
-	soakLifetime      = 10 * time.Second
 	soakDrainDeadline = 25 * time.Second
 
-	// ageSlack covers the rounding of last uses to seconds, and the extra second of a granted block.
-	ageSlack = 2 * time.Second
+	// ageSlack covers the rounding of last uses to seconds.
+	ageSlack = time.Second
 )
 
-// retentionLoad is one scope's traffic of unique prompts on one node. It checks these promises:
-//
-//   - A granted prompt hits during its lifetime, unless it was purged or its node was down or drained.
-//   - A lifetime is the one that was asked for, or the maximum age if that is shorter.
-//   - No node serves a prompt that has been unused for the maximum age.
+// retentionLoad is one scope's traffic of unique prompts on one node. It checks that no node serves
+// a prompt that has been unused for the maximum age.
 type retentionLoad struct {
 	*tenantLoad
 	*soakEngine
@@ -41,17 +37,11 @@ type retentionLoad struct {
 
 // watchedPrompt is a prompt that only its retentionLoad uses, which therefore knows its last use.
 type watchedPrompt struct {
-	hashes   []paging.BlockHash
-	lifetime time.Duration // 0 if it has no grant
-	rereads  int           // that are still to come
-	dueAt    time.Time     // of the next check
+	hashes  []paging.BlockHash
+	rereads int       // that are still to come
+	dueAt   time.Time // of the next check
 
-	usedAfter, usedBefore time.Time // bounds of the last use
-
-	// The state from before the grant.
-	nodeState  harness.State
-	purgesDone int64
-	drains     [faultClusterNodes]int64
+	usedBefore time.Time // no use was later
 }
 
 // startRetentionLoad starts a scope's traffic on every node, which ends with the test.
@@ -82,14 +72,12 @@ func (r *retentionLoad) step() {
 	switch percentile := r.random.IntN(100); {
 	case percentile < 20:
 		err = r.addPrompt(ctx)
-	case r.maxAge == 0:
-		// The scope has other traffic, which keeps its quota full.
 	case percentile < 30:
 		err = r.appendBlock(ctx, r.random, r.soakEngine)
 	default:
-		// Only a grant protects a prompt from these blocks.
+		// These blocks keep the quota full.
 		flood := client.ReserveRequest{Hashes: r.uniqueHashes(16), Durable: percentile < 35}
-		err = r.write(ctx, flood, &paging.Retention{Priority: 100, TTL: soakMaxAge})
+		err = r.write(ctx, flood, &paging.Retention{Priority: 50, TTL: soakMaxAge})
 	}
 	if err != nil {
 		r.count("failed calls", 1)
@@ -104,37 +92,13 @@ func (r *retentionLoad) uniqueHashes(n int) []paging.BlockHash {
 	return hashes
 }
 
-// addPrompt asks for a lifetime for a new prompt, and writes it. It does not watch a prompt after a failed call,
-// which the node may execute at any later time.
+// addPrompt writes a new prompt. It does not watch the prompt after a failed call, which the node may execute
+// at any later time.
 func (r *retentionLoad) addPrompt(ctx context.Context) error {
-	p := &watchedPrompt{
-		hashes:     r.uniqueHashes(1 + r.random.IntN(5)),
-		rereads:    r.random.IntN(3),
-		usedAfter:  time.Now(),
-		nodeState:  r.Fleet.Nodes[r.node].State(),
-		purgesDone: r.purgesDone.Load(),
-		drains:     r.drainCounts(),
-	}
+	p := &watchedPrompt{hashes: r.uniqueHashes(1 + r.random.IntN(5)), rereads: r.random.IntN(3)}
 
-	asked, want := soakLifetime, soakLifetime
-	if r.maxAge > 0 && r.random.IntN(2) == 0 {
-		asked, want = time.Hour, r.maxAge
-	}
-	grant, err := r.client.Grant(ctx, r.namespace, p.hashes, asked)
-	if err != nil {
-		return err
-	}
-	if p.lifetime = grant.Lifetime; p.lifetime == 0 {
-		r.count("grants refused for "+grant.Refusal, 1)
-	} else if p.lifetime != want {
-		r.t.Errorf("%s asked for a lifetime of %v and got %v, want %v", r.scope, asked, p.lifetime, want)
-	}
-
-	outcomes, err := r.writeBlocks(ctx, client.ReserveRequest{Hashes: p.hashes}, nil)
-	isNotStored := func(o client.Outcome) bool { return o != client.OutcomeCommitted }
-	if err != nil || slices.ContainsFunc(outcomes, isNotStored) {
-		r.count("prompts not stored", 1)
-		_, err = r.client.Grant(ctx, r.namespace, p.hashes, 0)
+	// The highest priority keeps the prompt from being evicted long before it expires.
+	if err := r.write(ctx, client.ReserveRequest{Hashes: p.hashes}, &paging.Retention{Priority: 100}); err != nil {
 		return err
 	}
 
@@ -144,10 +108,9 @@ func (r *retentionLoad) addPrompt(ctx context.Context) error {
 	return nil
 }
 
-// schedule plans the next check for the second half of the lifetime, when the quota has turned over.
+// schedule plans the next check for a random time before the prompt expires.
 func (r *retentionLoad) schedule(p *watchedPrompt) {
-	lifetime := max(p.lifetime, soakLifetime)
-	p.dueAt = p.usedAfter.Add(lifetime/2 + time.Duration(r.random.Int64N(int64(lifetime/2))))
+	p.dueAt = p.usedBefore.Add(time.Duration(r.random.Int64N(int64(r.maxAge - ageSlack))))
 }
 
 // check takes the prompt's next step, and reports whether there are more. The prompt is read a few times, then
@@ -155,19 +118,10 @@ func (r *retentionLoad) schedule(p *watchedPrompt) {
 func (r *retentionLoad) check(ctx context.Context, p *watchedPrompt) bool {
 	if p.rereads > 0 {
 		p.rereads--
-		return r.checkGrantHolds(ctx, p)
-	}
-	if r.maxAge == 0 {
-		return false
+		return r.reread(ctx, p)
 	}
 
-	// A grant that a drain moves gains the time that it spends on the way.
 	expiry := p.usedBefore.Add(r.maxAge + ageSlack)
-	for node := range faultClusterNodes {
-		if r.wasDrained(node, p) {
-			expiry = expiry.Add(soakDrainDeadline)
-		}
-	}
 	if time.Now().After(expiry) {
 		r.checkExpired(ctx, p)
 		return false
@@ -183,37 +137,17 @@ func (r *retentionLoad) check(ctx context.Context, p *watchedPrompt) bool {
 	return true
 }
 
-// checkGrantHolds reads the prompt on its node, and reports whether that has used all its blocks.
-func (r *retentionLoad) checkGrantHolds(ctx context.Context, p *watchedPrompt) bool {
-	start := time.Now()
-	hits, misses, err := r.readWithMisses(ctx, r.soakEngine, p.hashes, client.ModeSet)
-	if err != nil {
+// reread reads the prompt on its node, which restarts its age. It reports whether the prompt is still worth watching.
+func (r *retentionLoad) reread(ctx context.Context, p *watchedPrompt) bool {
+	hits, err := r.read(ctx, r.soakEngine, p.hashes, client.ModeSet)
+	if err != nil || hits < len(p.hashes) {
 		return false
 	}
 
-	idle := time.Since(p.usedAfter)
-	isExcused := r.Fleet.Nodes[r.node].WasDown(p.nodeState) || r.wasDrained(r.node, p) ||
-		r.purgesBegun.Load() != p.purgesDone
-	switch {
-	case idle >= p.lifetime || isExcused:
-		p.lifetime = 0 // a later use does not revive a grant that has ended
-	case hits == len(p.hashes):
-		r.count("granted hits of "+r.tenant, 1)
-	case slices.ContainsFunc(misses, isLoss):
-		r.t.Errorf("%s has lost a prompt on %s, %v into a lifetime of %v: %+v",
-			r.scope, harness.NodeName(r.node), idle, p.lifetime, misses)
-	default:
-		r.count("granted prompts not loaded in time", 1)
-	}
-
-	p.usedAfter, p.usedBefore = start, time.Now()
+	r.count("unexpired hits of "+r.tenant, 1)
+	p.usedBefore = time.Now()
 	r.schedule(p)
-	return hits == len(p.hashes)
-}
-
-// isLoss reports whether a block is gone, rather than on a disk that is too slow for the request.
-func isLoss(m client.MissRange) bool {
-	return m.Reason != client.ReasonTimeout && m.Reason != client.ReasonTooSlow
+	return true
 }
 
 // checkExpired reads an expired prompt on every node.
@@ -230,18 +164,6 @@ func (r *retentionLoad) checkExpired(ctx context.Context, p *watchedPrompt) {
 			r.count("expired misses of "+r.tenant, 1)
 		}
 	}
-}
-
-func (l *tenantLoad) drainCounts() (counts [faultClusterNodes]int64) {
-	for node := range counts {
-		counts[node] = l.drains[node].Load()
-	}
-	return counts
-}
-
-// wasDrained reports whether a node has been draining at any time since the prompt's grant.
-func (l *tenantLoad) wasDrained(node int, p *watchedPrompt) bool {
-	return p.drains[node]%2 == 1 || l.drains[node].Load() != p.drains[node]
 }
 
 // checkRAMOnly searches the bucket and the nodes' files for pages of the RAM-only tenant d. It also counts the

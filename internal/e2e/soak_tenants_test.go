@@ -80,7 +80,6 @@ type tenantLoad struct {
 	*faultCluster
 	bucket string
 	scopes []*scope
-	drains [faultClusterNodes]atomic.Int64 // raised before and after each drain, so odd during one
 
 	mu     sync.Mutex
 	counts map[string]int
@@ -117,7 +116,6 @@ func startTenantLoad(c *faultCluster, bucket string) *tenantLoad {
 	}
 	l.repeat(time.Second/2, l.checkBudget)
 
-	l.startRetentionLoad(l.scopes[0], 10*requestInterval)
 	for _, tenant := range []string{"c", "d"} {
 		s := &scope{tenant: tenant, model: "m0", maxAge: soakMaxAge}
 		l.scopes = append(l.scopes, s)
@@ -233,15 +231,6 @@ func (l *tenantLoad) prefill(ctx context.Context, e *soakEngine, hashes []paging
 }
 
 func (e *soakEngine) write(ctx context.Context, r client.ReserveRequest, retention *paging.Retention) error {
-	_, err := e.writeBlocks(ctx, r, retention)
-	return err
-}
-
-func (e *soakEngine) writeBlocks(
-	ctx context.Context,
-	r client.ReserveRequest,
-	retention *paging.Retention,
-) ([]client.Outcome, error) {
 	// The count is read after the first reservation, so a purge that it omits must fence the write.
 	purges := sync.OnceValue(e.purgesBegun.Load)
 	fill := func(row, part int, dst []byte) error {
@@ -250,26 +239,17 @@ func (e *soakEngine) writeBlocks(
 	}
 
 	r.Namespace = e.namespace
-	return e.client.WriteBlocks(ctx, r, client.CommitOptions{Retention: retention, Durable: r.Durable}, fill)
+	_, err := e.client.WriteBlocks(ctx, r, client.CommitOptions{Retention: retention, Durable: r.Durable}, fill)
+	return err
 }
 
 // read fetches and verifies blocks, and returns how many hit.
 func (l *tenantLoad) read(ctx context.Context, e *soakEngine, hashes []paging.BlockHash, m client.Mode) (int, error) {
-	hits, _, err := l.readWithMisses(ctx, e, hashes, m)
-	return hits, err
-}
-
-func (l *tenantLoad) readWithMisses(
-	ctx context.Context,
-	e *soakEngine,
-	hashes []paging.BlockHash,
-	m client.Mode,
-) (int, []client.MissRange, error) {
 	purgesDone := e.purgesDone.Load()
 	lease, err := e.client.Fetch(ctx,
 		client.FetchRequest{Namespace: e.namespace, Hashes: hashes, Mode: m, Timeout: soakCallTimeout})
 	if err != nil {
-		return 0, nil, err
+		return 0, err
 	}
 	defer lease.ReleaseAsync()
 
@@ -281,7 +261,7 @@ func (l *tenantLoad) readWithMisses(
 		}
 		page := slices.Clone(view.Bytes())
 		if err := view.Close(); err != nil {
-			return 0, nil, err
+			return 0, err
 		}
 
 		var purges int64
@@ -295,7 +275,7 @@ func (l *tenantLoad) readWithMisses(
 		}
 		l.count("pages verified", 1)
 	}
-	return lease.UsableBlocks, lease.Misses, nil
+	return lease.UsableBlocks, nil
 }
 
 // probe looks for blocks that only the other tenant has written.
@@ -475,7 +455,7 @@ func (l *tenantLoad) checkFeaturesWereUsed(isLongRun bool) {
 	used := []string{"pages verified", "isolation probes", "appends of a/m0", "purges"}
 	if isLongRun {
 		// In a short run, one fault or purge may excuse all of a tenant's prompts.
-		used = append(used, "granted hits of a", "granted hits of c", "granted hits of d", "expired misses of c",
+		used = append(used, "unexpired hits of c", "unexpired hits of d", "expired misses of c",
 			"expired misses of d", "appends of d/m0", "packs with pages of c", "disk files with pages of c")
 	}
 	for _, counter := range []string{

@@ -119,8 +119,6 @@ func (l *tenantLoad) disturb(random *rand.Rand, victim int) string {
 // drain drains a node and returns it to service. The cluster has recovered from the previous fault, so nothing
 // excuses a failure.
 func (l *tenantLoad) drain(node int) string {
-	l.drains[node].Add(1)
-	defer l.drains[node].Add(1)
 
 	name := harness.NodeName(node)
 	if output, ok := l.command(node, fmt.Sprintf("drain --deadline %v %s", soakDrainDeadline, name)); !ok {

@@ -5,8 +5,8 @@ package e2e
 import (
 	"os/exec"
 	"testing"
-	"time"
 
+	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/internal/testutil"
@@ -14,7 +14,7 @@ import (
 )
 
 // Under a leader of each release, a full, busy node of each release is drained. Each drain succeeds, and the
-// cluster keeps its sessions and grants.
+// cluster keeps its sessions and its blocks of a high priority.
 func TestUpgradeWithDrainsInAMixedCluster(t *testing.T) {
 	released := releasedBuild(t)
 	b := startBusyCluster(t, 15, released.program)
@@ -52,7 +52,7 @@ func (b *busyCluster) restartWith(node int, with build) {
 	}
 }
 
-// drainUnder grants a prompt on a node, drains the node under a leader of the given build, and returns it to service.
+// drainUnder retains a prompt on a node, drains the node under a leader of the given build, and returns it to service.
 func (b *busyCluster) drainUnder(leaderBuild build, node int) {
 	name, socket := harness.NodeName(node), b.Nodes[node].Daemon.Socket()
 	if leader := b.awaitHealthy(); b.Nodes[leader].Config.Program != leaderBuild.program {
@@ -63,12 +63,9 @@ func (b *busyCluster) drainUnder(leaderBuild build, node int) {
 	for i := range prompt {
 		prompt[i] = workload.TraceBlock(b.oneOffBlocks.Add(1))
 	}
-	testutil.EventuallyWithin(b.t, repairTimeout, "a grant", func() bool {
-		got, _ := b.engines[node].Grant(b.t.Context(), b.ns, prompt, time.Hour)
-		return got.Lifetime == time.Hour
-	})
 	b.must(b.write(b.t.Context(), node, prompt, 0 /* cached */))
-	granted := b.grantTokens("held_tokens", 0, 1, 2)
+	_, err := b.engines[node].Retain(b.t.Context(), b.ns, prompt, client.Retention{Priority: 100})
+	b.must(err)
 
 	output, err := exec.CommandContext(b.t.Context(), currentBuild.program,
 		"drain", name, "--deadline", "20s", "--socket", socket).CombinedOutput()
@@ -77,12 +74,8 @@ func (b *busyCluster) drainUnder(leaderBuild build, node int) {
 		b.t.Fatalf("the drain of %s failed: %v", name, err)
 	}
 
-	holders := []int{nextNode(node, 1), nextNode(node, 2)}
-	if held := b.grantTokens("held_tokens", holders...); held < granted {
-		b.t.Errorf("%d of %d granted tokens are left", held, granted)
-	}
-	testutil.EventuallyWithin(b.t, repairTimeout, "a hit on the granted prompt", func() bool {
-		hits, _ := b.readPrefix(b.t.Context(), holders[0], prompt)
+	testutil.EventuallyWithin(b.t, repairTimeout, "a hit on the retained prompt", func() bool {
+		hits, _ := b.readPrefix(b.t.Context(), nextNode(node, 1), prompt)
 		return hits == len(prompt)
 	})
 

@@ -4,16 +4,13 @@ package e2e
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"hash/crc32"
-	"io"
 	"io/fs"
 	"maps"
 	"net/http"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -259,50 +256,6 @@ func (u *upgradeCluster) tooNew() string {
 	return fmt.Sprintf("is at version %v, which kvtier %v cannot use", u.newer.version, u.older.version)
 }
 
-// grantedPrompt returns the first durable blocks of an engine.
-func grantedPrompt(e *steadyEngine) []paging.BlockHash {
-	durable, _ := e.progress()
-	return durable[:10]
-}
-
-func (u *upgradeCluster) grantPrompts() {
-	for _, e := range u.engines {
-		if got, err := e.client.Grant(u.t.Context(), e.ns, grantedPrompt(e), time.Hour); got.Lifetime != time.Hour {
-			u.t.Fatalf("Grant = %+v, %v; want an hour", got, err)
-		}
-	}
-}
-
-// grantTokens returns the sum of a metric kvtier_grant_NAME over some nodes.
-func (r *rolloutCluster) grantTokens(name string, nodes ...int) (sum int) {
-	pattern := regexp.MustCompile(`(?m)^kvtier_grant_` + name + `\{tenant="default"\} (\d+)$`)
-	for _, i := range nodes {
-		resp, err := http.Get("http://" + r.Nodes[i].Daemon.ReadyField("metrics") + "/metrics")
-		r.must(err)
-		text, err := io.ReadAll(resp.Body)
-		r.must(errors.Join(err, resp.Body.Close()))
-
-		match := pattern.FindSubmatch(text)
-		if match == nil {
-			r.t.Fatalf("%s lacks the metric kvtier_grant_%s", harness.NodeName(i), name)
-		}
-		tokens, err := strconv.Atoi(string(match[1]))
-		r.must(err)
-		sum += tokens
-	}
-	return sum
-}
-
-// checkGrants checks that each node still has the grants of grantPrompts.
-func (u *upgradeCluster) checkGrants() {
-	for i := range u.Nodes {
-		held, broken := u.grantTokens("held_tokens", i), u.grantTokens("broken_tokens_total", i)
-		if held != 160 || broken != 0 {
-			u.t.Errorf("%s holds %d of 160 granted tokens, and has broken %d", harness.NodeName(i), held, broken)
-		}
-	}
-}
-
 func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	t.Parallel()
 	released, newer := releasedBuild(t), currentBuild
@@ -312,7 +265,6 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	u := startUpgradeCluster(t, 10, released, newer, t.TempDir())
 	u.startPythonClients()
 	u.must(u.awaitPythonClients())
-	u.grantPrompts()
 	for _, to := range []build{u.newer, u.older, u.newer} {
 		u.must(u.roll(to, func() {
 			u.expectEverywhere(cliFails, u.older.version.String(), "cluster", "finalize")
@@ -349,7 +301,6 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	for i := range u.Nodes {
 		u.must(u.replace(i, u.newer))
 	}
-	u.checkGrants()
 	if u.newer == nextBuild {
 		format := fmt.Sprint(int(u.newer.version))
 		disk, err := os.ReadFile(filepath.Join(u.Nodes[0].Config.Dir, "data", "nvme", "FORMAT"))

@@ -29,7 +29,6 @@ const (
 type model struct {
 	namespaces []*namespace
 	prompts    []*prompt
-	grants     []*grant
 	sessions   []*session
 	purges     []*purge
 }
@@ -135,19 +134,6 @@ func (m *model) nextPrompt() *prompt {
 	q.isDisposable = oneIn(5)
 	m.prompts = append(m.prompts, q)
 	return q
-}
-
-// grant is a promise to keep a prefix.
-type grant struct {
-	prompt      *prompt
-	hashes      []paging.BlockHash
-	from, until time.Time
-	missedPurge bool // the node did not know of an earlier purge, which will delete the pages when it arrives
-
-	// held has the granted pages of each holder, by block. A stopped machine keeps its entry if its disk must.
-	held       map[*machine][]paging.PartSet
-	inBucket   []paging.PartSet // the pages that any node has seen in the bucket
-	isReleased bool             // the promise has ended, or a fault has excused it
 }
 
 // session is the engine's record of a session. It never gives the cluster its own copy of the hashes.

@@ -201,10 +201,9 @@ func returnAfterRecovery(w *world) {
 		m.process.wipe()
 	}
 
-	// The runbook says that nodes which keep running still serve their own and each other's blocks, and grant.
+	// The runbook says that nodes which keep running still serve their own and each other's blocks.
 	time.Sleep(15 * time.Second)
 	w.expect(errors.Join(holder.process.load(q, q.blocks), reader.process.load(q, q.blocks)))
-	w.expect(holder.process.grant(q, clockPrecision+time.Second))
 	time.Sleep(2 * time.Second)
 
 	w.recoverFrom(voters[0], voters[1], voters[2], holder, reader)

@@ -35,5 +35,5 @@ func (n *Node) ClockReport() (report string, isOutlier bool) {
 
 	slices.Sort(differing)
 	return "clock: this node is " + strings.Join(differing, ", ") + "; synchronize the clocks with NTP, " +
-		"because grants and the maximum age depend on them", 2*len(differing) > measured
+		"because the maximum age depends on them", 2*len(differing) > measured
 }

@@ -263,16 +263,17 @@ func TestRollingRestart(t *testing.T) {
 		defer load.Wait()
 		defer close(stop)
 
-		// Each node keeps a third of one chain pinned on its disk.
-		pinnedChain := chain(500, 0, 60)
+		// Each node keeps a third of one chain on its disk, with a priority that the load cannot evict.
+		retained := chain(500, 0, 60)
+		highest := paging.Retention{Priority: tier.MaxPriority}
 		for i, node := range tc.Nodes {
-			node.put(tc.NamespaceID, pinnedChain[20*i:20*i+20], 20*i, onePart)
+			node.put(tc.NamespaceID, retained[20*i:20*i+20], 20*i, onePart)
 			node.withTiers(func(h *tier.Hierarchy) error {
-				_, err := h.Demote(tc.NamespaceID, pinnedChain[20*i:20*i+20], paging.TierRAM)
+				_, err := h.Demote(tc.NamespaceID, retained[20*i:20*i+20], paging.TierRAM)
 				return err
 			})
 			node.withTiers(func(h *tier.Hierarchy) error {
-				_, err := h.Grant(tc.NamespaceID, pinnedChain[20*i:20*i+20], time.Hour, 0)
+				_, err := h.Retain(tc.NamespaceID, retained[20*i:20*i+20], highest, tier.RetainReplace)
 				return err
 			})
 		}
@@ -291,8 +292,8 @@ func TestRollingRestart(t *testing.T) {
 			tc.Leader()
 			tc.Eventually(repairPeriod, "every node to fetch all blocks", func() bool {
 				for _, x := range tc.Nodes {
-					got, ok := x.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: pinnedChain}, time.Second)
-					if !ok || got.usable != len(pinnedChain) {
+					got, ok := x.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: retained}, time.Second)
+					if !ok || got.usable != len(retained) {
 						return false
 					}
 				}

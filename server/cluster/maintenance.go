@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
@@ -33,10 +32,6 @@ const (
 	// cutOffTimeout is how long a node's link to the leader must fail before the node is marked down. It
 	// leaves the leader time to hand over to a voter that the node can reach.
 	cutOffTimeout = 15 * time.Second
-
-	// cordonTimeout is how long a restarted node refuses grants while its replica is behind. After that it trusts
-	// the replica, so that a lost quorum does not disable grants.
-	cordonTimeout = time.Minute
 )
 
 // announcer schedules namespace announcements. Every node periodically renews its namespaces in the
@@ -114,26 +109,19 @@ func (n *Node) announceLoop() {
 }
 
 // maintenanceLoop runs until Close. It rejoins the cluster if this node was removed, follows the
-// cluster version and the node's cordon, and runs the leader's periodic work while this node is the leader.
+// cluster version, and runs the leader's periodic work while this node is the leader.
 func (n *Node) maintenanceLoop() {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
 
 	var versionErr error
-	for started := time.Now(); ; {
+	for {
 		select {
 		case <-n.ctx.Done():
 			return
 		case now := <-tick.C:
 			n.rejoinIfRemoved()
 
-			// A node gets its version when it first joins. Until then, it may be the replacement of a drained node,
-			// and its replica cannot show that. Neither can a replica that is being rebuilt.
-			hasJoinedBefore := n.cfg.Gate.Saved() != 0
-			trustsReplica := hasJoinedBefore && !n.Directory().Rebuilding() && now.Sub(started) >= cordonTimeout
-			if n.CaughtUp() || trustsReplica {
-				n.FollowCordon()
-			}
 			err := n.FollowVersion()
 			if err != nil && versionErr == nil {
 				n.log.Warn("this node keeps writing the formats of its previous version; retrying", "error", err)
@@ -145,16 +133,6 @@ func (n *Node) maintenanceLoop() {
 			}
 		}
 	}
-}
-
-// FollowCordon makes the tiers refuse grants if the replica shows this node as cordoned, and accept them otherwise.
-// A node whose replica has diverged refuses them too, because it would serve their pages to nobody.
-func (n *Node) FollowCordon() {
-	hasDiverged := errors.Is(n.Directory().Err(), directory.ErrDiverged)
-	n.Directory().Read(func(s *dirstate.State) {
-		isCordoned, _ := s.NodeCordoned(n.cfg.ID)
-		n.tier.Load().SetDraining(isCordoned || hasDiverged)
-	})
 }
 
 // propose commits a directory command, waiting at most proposeTimeout.

@@ -121,10 +121,6 @@ func TestSaveStoresDespiteAClaim(t *testing.T) {
 		"handover":    func(p *heldPrompt) { p.req.Handover = true },
 		"dead holder": func(p *heldPrompt) { p.holder.Crash() },
 		"slow holder": func(p *heldPrompt) { p.Net.SetDelay(p.holder.Index, p.saver.Index, 3*time.Second) },
-		"granted": func(p *heldPrompt) {
-			_, err := p.saver.Tiers.Grant(p.NamespaceID, p.req.Hashes, time.Hour, 0)
-			p.check(err)
-		},
 		"stale claim": func(p *heldPrompt) {
 			_, err := p.holder.Tiers.Drop(p.NamespaceID, p.req.Hashes)
 			p.check(err)
@@ -178,17 +174,6 @@ func TestPromiseAfterASkippedSave(t *testing.T) {
 			})
 		})
 	}
-
-	t.Run("grant reports the blocks as missing", func(t *testing.T) {
-		withHeldPrompt(t, withDisks, func(p *heldPrompt) {
-			p.save()
-			p.holder.Crash()
-			got, err := p.saver.Tiers.Grant(p.NamespaceID, p.req.Hashes, time.Hour, 0)
-			if p.check(err); got.StoredBlocks != 0 || p.save() != promptBlocks {
-				p.T.Errorf("the grant found %d blocks, and the next save left %d", got.StoredBlocks, p.stored())
-			}
-		})
-	})
 }
 
 // Two full nodes hold pieces of conversations, and one gets twice the other's writes. That is within the usual margin

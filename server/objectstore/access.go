@@ -1,7 +1,6 @@
 package objectstore
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,7 +9,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// Only the leader admits uploads, records grants and deletes packs, so a leader that cannot use the store hands
+// Only the leader admits uploads and deletes packs, so a leader that cannot use the store hands
 // over; see package directory. This file decides when a node's access counts as working or failing.
 
 const (
@@ -31,12 +30,12 @@ const (
 type accessSample struct {
 	isLeader  bool
 	pollFails bool
-	dutyErr   error // why it cannot record grants or delete packs, which counts only on the leader
+	deleteErr error // why it cannot delete packs, which counts only on the leader
 }
 
 // fails reports whether the node cannot do what its current role needs from the store.
 func (s accessSample) fails() bool {
-	failsAsLeader := s.isLeader && s.dutyErr != nil
+	failsAsLeader := s.isLeader && s.deleteErr != nil
 	return s.pollFails || failsAsLeader
 }
 
@@ -96,7 +95,7 @@ func (t *accessTracker) beginRest(now time.Time) {
 	if !t.last.pollFails {
 		t.rest = max(t.rest, minDutyRest)
 		t.restErr = fmt.Errorf("this node failed as the leader, and is passed over for %v or until it restarts: %w",
-			t.rest, t.last.dutyErr)
+			t.rest, t.last.deleteErr)
 	}
 	t.restUntil = now.Add(t.rest)
 }
@@ -122,7 +121,7 @@ func (s *Store) sampleAccess() {
 	sample := accessSample{
 		isLeader:  known && leader == s.node.ID,
 		pollFails: isHung || pollHasFailed,
-		dutyErr:   cmp.Or(s.holdsErr, s.deleteErr),
+		deleteErr: s.deleteErr,
 	}
 
 	// Until the first poll has ended, the lack of an error does not show that the store works.

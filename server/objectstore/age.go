@@ -12,9 +12,6 @@ import (
 
 // This file applies the tenants' limits on retention. The name of a pack has the oldest last use of its blocks, and
 // the maximum age at its upload, so that it expires even if the leader lacks that setting. Reads do not renew it.
-//
-// To keep granted blocks for longer, a node uploads them again after a later use; see packAge.outlasts. The
-// leader admits a younger pack, readers prefer it, and the old one is deleted when it expires.
 
 // packAge is zero for a pack whose tenant had no maximum age. Its last use is then unknown.
 type packAge struct {

@@ -6,7 +6,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -56,43 +55,6 @@ func TestPacksExpire(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestYoungerPackReplacesAnOlderOne(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		n := startUploadNode(t, Config{BudgetBytes: 64 * mib, Bandwidth: mib}, nil)
-		n.SetLimits(map[string]tier.Limits{"t": {MaxAgeSeconds: 100}})
-		c := n.write("t", 1, 4, kib)
-		uploadAgain := func() {
-			old := map[packID]bool{}
-			n.index.each(func(p *pack) { old[p.packID] = true })
-			drafts, _ := n.cutPacks(n.withAncestors([]paging.BlockID{{Namespace: c.ns, Hash: c.hashes[3]}}, nil), old)
-			n.upload(t.Context(), "t", drafts, nil)
-		}
-
-		time.Sleep(50 * time.Second)
-		uploadAgain() // without a use, it is a duplicate
-		n.expectPacks(c, 4, 1)
-
-		pages, err := n.node.Hierarchy.Fetch(t.Context(), tier.FetchRequest{Namespace: c.ns, Hashes: c.hashes})
-		noError(t, err)
-		pages.Release()
-		usedAt := time.Now()
-		time.Sleep(2 * testPoll)
-		uploadAgain()
-		n.expectPacks(c, 4, 2)
-
-		read := []tier.RemotePage{{Hash: c.hashes[1], Dst: make([]byte, kib)}}
-		noError(t, n.Read(t.Context(), c.ns, read, func(int) {}, func(_ int, _ uint64, err error) { noError(t, err) }))
-		if got := int64(read[0].LastUsed); got != usedAt.Unix() {
-			t.Errorf("the page was last used at %d, want %d", got, usedAt.Unix())
-		}
-
-		time.Sleep(79 * time.Second)
-		n.expectPacks(c, 4, 1)
-		time.Sleep(time.Second)
-		n.expectPacks(c, 0, 1)
-	})
 }
 
 func TestUndeletedPacksShowAsErasureLag(t *testing.T) {

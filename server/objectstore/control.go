@@ -52,11 +52,7 @@ var purgeObjectName = regexp.MustCompile(`^` + purgesDir + `([0-9]+)-[0-9]+-[0-9
 var errNotWriter = errors.New("this node neither reads nor writes it")
 
 // readRecord returns the content of a small object.
-func readRecord(ctx context.Context, b bucket.Bucket, name string) ([]byte, error) {
-	return readUpTo(ctx, b, name, maxRecordBytes)
-}
-
-func readUpTo(ctx context.Context, b bucket.Bucket, name string, maxBytes int64) (content []byte, err error) {
+func readRecord(ctx context.Context, b bucket.Bucket, name string) (content []byte, err error) {
 	defer watchRead(b)()
 	err = bucket.Retry(ctx, bucket.AttemptTimeout, func(ctx context.Context) error {
 		r, err := b.Get(ctx, name, 0, 0)
@@ -64,7 +60,7 @@ func readUpTo(ctx context.Context, b bucket.Bucket, name string, maxBytes int64)
 			return err
 		}
 		defer r.Close()
-		content, err = io.ReadAll(io.LimitReader(r, maxBytes))
+		content, err = io.ReadAll(io.LimitReader(r, maxRecordBytes))
 		return err
 	})
 	return content, err
@@ -136,7 +132,7 @@ func checkMarker(ctx context.Context, b bucket.Bucket, wasUsed bool) (isMarked b
 		err = b.List(ctx, "", func(o bucket.Object) bool {
 			name, _ := bucket.CutUploadSuffix(o.Name)
 			dir, _, _ := strings.Cut(name, "/")
-			isLeftover := wasUsed && slices.Contains([]string{packsDir, purgesDir, epochsDir, holdsName + "/"}, dir+"/")
+			isLeftover := wasUsed && slices.Contains([]string{packsDir, purgesDir, epochsDir}, dir+"/")
 			if name != markerName && !isLeftover && !strings.Contains(name, probeDir) {
 				found = o.Name
 			}

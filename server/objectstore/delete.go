@@ -40,7 +40,6 @@ func (s *Store) deleteLoop(ctx context.Context) {
 			if ctx.Err() == nil {
 				s.report(&s.deleteErr, cmp.Or(err, listedErr))
 			}
-			s.keeper.holds.endEvictions()
 			s.isDeleting.Store(false)
 			if hasProgress {
 				s.Wake() // the next listing frees the space, and completes a purge

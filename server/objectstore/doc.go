@@ -11,7 +11,7 @@
 //
 // Each node uploads the blocks that its tiers have queued (schedule.go, upload.go). The leader admits each
 // upload, which prevents duplicates and enforces the budget, and it deletes packs (keeper.go). A listing
-// replaces all its state, except for the holds (holds.go) that keep granted blocks (grants.go).
+// replaces all its state.
 //
 // The packs of a tenant with a maximum age expire (age.go).
 //

@@ -26,7 +26,6 @@ func TestFrozenFormats(t *testing.T) {
 	frozen.Text(t, markerName, marker)
 	frozen.Text(t, "label at the shared path", fmt.Sprintf("%x", labelOf("/mnt/models#m").marked()))
 	frozen.Text(t, fmt.Sprintf(epochFormat, 2, "owner"), epochRecord)
-	frozen.JSON(t, holdsName, holdsRecord{formatVersion, encodeHolds([]hold{{ids.BlockKey{1, 15: 2}, 3, 4, 5}})})
 
 	secret := frozen.ID(9)
 	encrypting, err := newKeyring([][]byte{secret[:]})

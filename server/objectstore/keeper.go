@@ -47,7 +47,6 @@ var errNotReady = fmt.Errorf("the object store is not ready: %w", paging.ErrUnav
 type keeper struct {
 	cfg   *Config
 	index *index
-	holds holdTable
 
 	// newerBytes is the size of the packs in later formats. They use up the budget, but are never evicted.
 	newerBytes atomic.Int64
@@ -223,12 +222,10 @@ func (k *keeper) isBeingUploadedLocked(r *reservation) bool {
 	})
 }
 
-// isStored reports whether the bucket has a pack that makes this one needless. A pack with an earlier
-// last use does not, because it expires sooner; see age.go.
+// isStored reports whether the bucket has a pack that makes this one needless.
 func (k *keeper) isStored(id *packID) (found bool) {
 	k.index.eachCopy(id.namespace, id.generation, &id.anchor, func(p *pack, _ int) {
-		lastsAsLong := p.age.lastUsed >= id.age.lastUsed
-		if lastsAsLong && p.parts.Contains(id.parts) {
+		if p.parts.Contains(id.parts) {
 			found = true
 		}
 	})
@@ -280,7 +277,7 @@ func (k *keeper) electionHeadroom() (bytes int64, usedBefore time.Time) {
 }
 
 // victims returns the packs to evict. Each comes from the tenant that stores the most, so every tenant can
-// keep an equal share. Within a tenant, the least recently used chain goes first, from its end. Held packs stay.
+// keep an equal share. Within a tenant, the least recently used chain goes first, from its end.
 func (k *keeper) victims() (victims []bucket.Object) {
 	bytes := k.newerBytes.Load()
 	count := 0
@@ -330,10 +327,6 @@ func (k *keeper) victims() (victims []bucket.Object) {
 		isOnlyForElection := extraBytes <= electionBytes && extraPacks <= 0
 		if isOnlyForElection && p.used.After(usedBefore) {
 			continue
-		}
-		isEvicted := k.holds.tryEvict(p)
-		if !isEvicted {
-			continue // a grant holds it
 		}
 
 		usage[largest] -= cost(p)
@@ -398,8 +391,8 @@ func (s *Store) observeLeader(now time.Time) bool {
 
 // ReservePack implements the PeerService method. s may be nil.
 //
-// Any request may report the packs that its node has used. Beyond that, it asks for holds if it lists
-// any, for the admission of an upload if it names a pack, and otherwise for the epoch.
+// Any request may report the packs that its node has used. Beyond that, it asks for the admission of an
+// upload if it names a pack, and otherwise for the epoch.
 func (s *Store) ReservePack(
 	ctx context.Context,
 	req *kvtierv1.ReservePackRequest,
@@ -411,11 +404,6 @@ func (s *Store) ReservePack(
 	now := time.Now()
 	for used := req.GetUsed(); len(used) >= len(ids.BlockKey{}); used = used[len(ids.BlockKey{}):] {
 		s.index.touch(ids.BlockKey(used), now)
-		s.keeper.holds.renew(ids.BlockKey(used), now)
-	}
-	if holds := decodeHolds(req.GetHolds()); len(holds) > 0 {
-		isHeld, err := s.admitHolds(ctx, holds)
-		return &kvtierv1.ReservePackResponse{Held: isHeld}, err
 	}
 	if req.GetName() == "" {
 		claimed, err := readClaim(s.cfg.ClaimFile)

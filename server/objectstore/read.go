@@ -108,28 +108,27 @@ func (s *Store) planRanges(
 	wanted := map[*pack][]wantedPage{}
 	offsets := map[*pack][][paging.RunBlocks]int64{}
 	for i, page := range pages {
-		var youngest *pack
+		var source *pack
 		var offset int64
 		choose := func(p *pack, block int) {
 			if offsets[p] == nil {
 				offsets[p], _ = p.offsets(&ns.Layout)
 				order = append(order, p)
 			}
-			isYounger := youngest == nil || p.age.lastUsed > youngest.age.lastUsed
-			if at := offsets[p][page.Part][block]; at >= 0 && isYounger {
-				youngest, offset = p, at
+			if at := offsets[p][page.Part][block]; at >= 0 && source == nil {
+				source, offset = p, at
 			}
 		}
 
 		if ns != nil {
 			s.index.eachCopy(id, generation, new(cluster.ClaimKey(id, page.Hash)), choose)
 		}
-		if youngest == nil {
+		if source == nil {
 			done(i, 0, paging.ErrNotFound)
 			continue
 		}
-		pages[i].LastUsed = youngest.age.lastUsed
-		wanted[youngest] = append(wanted[youngest], wantedPage{page, i, offset, youngest.trailerBytes()})
+		pages[i].LastUsed = source.age.lastUsed
+		wanted[source] = append(wanted[source], wantedPage{page, i, offset, source.trailerBytes()})
 	}
 
 	// Reading through a gap is cheaper than another request.

@@ -122,15 +122,6 @@ func (u *uploader) pause(ctx context.Context, d time.Duration) bool {
 	return false
 }
 
-func (u *uploader) isStopping() bool {
-	select {
-	case <-u.stopping:
-		return true
-	default:
-		return false
-	}
-}
-
 // isUsable reports whether the latest poll has succeeded.
 func (s *Store) isUsable() bool {
 	s.mu.Lock()
@@ -159,8 +150,7 @@ func (s *Store) flushBacklog(ctx context.Context, tenant string, retries *retryL
 	for attempt := 1; s.isUsable(); attempt++ {
 		retries.makeAllDue()
 		s.uploadBacklog(ctx, tenant, retries)
-		isDone := retries.blocks == 0 && !s.hasNewGrants(tenant)
-		if isDone || attempt == flushAttempts {
+		if retries.blocks == 0 || attempt == flushAttempts {
 			return
 		}
 		if !sleep(ctx, min(retryDelay, s.cfg.PollInterval)) {
@@ -170,13 +160,8 @@ func (s *Store) flushBacklog(ctx context.Context, tenant string, retries *retryL
 }
 
 // uploadBacklog alternates between a tenant's retries and its new blocks, so that neither can hold up the other.
-// Granted blocks precede both.
 func (s *Store) uploadBacklog(ctx context.Context, tenant string, retries *retryList) {
 	for ctx.Err() == nil && s.isUsable() {
-		if hasMoreGrants := s.uploadGrants(ctx, tenant); hasMoreGrants {
-			continue
-		}
-
 		again := retries.takeDue(time.Now())
 		s.uploader.takenBlocks.Add(-int64(len(again.blocks)))
 		retryFailed := s.uploadBatch(ctx, tenant, again, retries)
@@ -219,7 +204,6 @@ func (s *Store) uploadBatch(ctx context.Context, tenant string, b batch, retries
 	// A block is useless without its prefix, so the packs include the ancestors that the store lacks.
 	set := s.withAncestors(b.blocks, s.isStored)
 	drafts, used := s.cutPacks(set, nil /* victims */)
-	drafts = slices.DeleteFunc(drafts, func(d *draft) bool { return d.canWait })
 	if b.tries > 0 {
 		// The ancestors have had their turn. Those that the store lacks have failed too, or were evicted.
 		drafts = draftsWith(drafts, b.blocks)

@@ -95,7 +95,6 @@ type Store struct {
 	index    index
 	carrier  *transport.StoreCarrier
 	keeper   keeper
-	holdFile holdFile
 	uploader uploader
 	watchdog *watchdog     // is cfg.Bucket
 	signal   chan struct{} // wakes pollLoop
@@ -122,7 +121,6 @@ type Store struct {
 	recorded  uint64 // latest purge that the bucket records
 	erased    uint64 // latest purge whose packs are gone
 	readErr   error  // set while no pack is readable
-	holdsErr  error  // result of the latest syncHolds
 	listErr   error  // see listing.skipped
 	tracker   accessTracker
 
@@ -149,14 +147,6 @@ func New(cfg Config) *Store {
 	s.index.unreadable = map[*pack]*byteRange{}
 	s.carrier = transport.NewStoreCarrier(s, cfg.Requests)
 	s.keeper = keeper{cfg: &s.cfg, index: &s.index, reserved: map[ids.BlockKey][]reservation{}}
-	s.keeper.holds = holdTable{
-		cfg:      &s.cfg,
-		index:    &s.index,
-		byAnchor: map[ids.BlockKey]admittedHold{},
-		byTenant: map[paging.TenantTag]int64{},
-		evicting: map[ids.BlockKey]bool{},
-	}
-	s.holdFile.saving = make(chan struct{}, 1)
 	s.uploader = uploader{
 		rounds:   semaphore.NewWeighted(allRounds),
 		slots:    fairslots.Pool{Slots: concurrentUploads},
@@ -378,20 +368,10 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 		s.keeper.settle(found.bytes, start)
 	}
 
-	// A drain needs the holds too, to expect the same victims as the leader.
-	var knowsHolds bool
-	if isLeader || mustList {
-		knowsHolds = s.syncHolds(ctx, isLeader, found.skipped == nil)
-	} else {
-		s.report(&s.holdsErr, nil)
-	}
 	if s.isDeleting.CompareAndSwap(false, true) {
 		unwanted := found.bad
 		if isLeader {
-			unwanted = slices.Concat(found.bad, found.garbage)
-		}
-		if isLeader && knowsHolds {
-			unwanted = append(unwanted, s.keeper.victims()...)
+			unwanted = slices.Concat(found.bad, found.garbage, s.keeper.victims())
 		}
 		s.toDelete <- unwanted
 	}
@@ -587,10 +567,6 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 		backlog := s.node.Hierarchy.Uploads().UploadBacklog()
 		status.QueuedBlocks = uint64(backlog.Blocks + s.uploader.takenBlocks.Load())
 		status.SkippedBlocks = uint64(backlog.SkippedBlocks + s.uploader.skippedBlocks.Load())
-		if tokens := backlog.RefusedGrantTokens; tokens > 0 {
-			status.Problem = fmt.Sprintf("no room for %d granted tokens, which would be lost with this node; "+
-				"raise object-store-size", tokens)
-		}
 	}
 	uploadErr := s.uploader.problem()
 
@@ -600,7 +576,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 		status.Epoch = s.epoch.Load()
 	}
 	err := cmp.Or(s.pollErr, s.carrier.Problem(), s.readErr, s.listErr, s.deleteErr, uploadErr, s.watchdog.problem())
-	if err = cmp.Or(err, s.holdsErr, s.tracker.restErr); err != nil {
+	if err = cmp.Or(err, s.tracker.restErr); err != nil {
 		status.Problem = err.Error()
 	}
 	return status

@@ -355,7 +355,7 @@ func (s *Store) upload(ctx context.Context, owner string, drafts []*draft, used 
 }
 
 // uploadPacks uploads drafts within the owner's share of the bandwidth. It leaves the rest untried once several
-// have failed in a row, or a drain or the owner's grants need the store.
+// have failed in a row, or a drain needs the store.
 func (s *Store) uploadPacks(ctx context.Context, owner string, drafts []*draft) {
 	u := &s.uploader
 	var uploads sync.WaitGroup
@@ -371,12 +371,7 @@ func (s *Store) uploadPacks(ctx context.Context, owner string, drafts []*draft) 
 		d.isUrgent = owner == fairslots.Operator
 	}
 
-	start := time.Now()
 	for _, d := range drafts {
-		if !d.isHeld && time.Since(start) > s.cfg.PollInterval && s.hasNewGrants(owner) {
-			return
-		}
-
 		// The limiter serves its callers in order, and each owner asks for one quantum at a time. So they get
 		// equal bandwidth, whatever the sizes of their packs.
 		for credit.Load() < d.bytes {
@@ -423,9 +418,7 @@ type draft struct {
 	err    error // the result of its upload
 	isSent bool  // the store has been asked to take it
 
-	isHeld   bool // for a grant
 	isUrgent bool // see ReservePackRequest.urgent
-	canWait  bool // it only replaces packs that are still young
 }
 
 // mayBeBad reports whether the store has refused d, and might take another pack. A full store does not,
@@ -449,7 +442,7 @@ type chainEnd struct {
 }
 
 // cutPacks returns the packs that would store the missing blocks of set, parents first, and the packed
-// anchors of those that have the others. It ignores the packs in victims, and those that expire before a grant.
+// anchors of those that have the others. It ignores the packs in victims.
 func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft, used []byte) {
 	blocks := set.sorted()
 	var ns *paging.Namespace
@@ -467,12 +460,8 @@ func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft
 		key, parent := ids.KeyOfBlock(b.ID), ends[paging.BlockID{Namespace: b.ID.Namespace, Hash: b.Parent}]
 		missing, startsPack := b.Parts.Minus(b.Pageless), false
 		var end chainEnd
-		urgent, limits := missing, s.index.limitsOf(current.tenant)
 		s.index.eachCopy(current.namespace, current.generation, &key, func(p *pack, offset int) {
-			if p.isYoung(limits) {
-				urgent = urgent.Minus(p.parts)
-			}
-			if !victims[p.packID] && p.age.outlasts(&b, limits) {
+			if !victims[p.packID] {
 				missing, end.anchor = missing.Minus(p.parts), p.anchor
 				startsPack = startsPack || offset == 0
 			}
@@ -488,25 +477,17 @@ func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft
 		d, parts, bytes := parent.draft, missing.Union(b.Pageless), int64(ns.Layout.BytesOf(missing))
 		continues := d != nil && !paging.StartsRun(int(b.Position)) && d.hashes[len(d.hashes)-1] == b.Parent &&
 			int(b.Position) == int(d.position)+len(d.hashes) && d.parts == parts && d.bytes+bytes <= limit
-
-		// An older block would make the pack expire before the grants of the others.
-		if continues && d.age.maxSeconds != 0 {
-			previous, age := set[paging.BlockID{Namespace: b.ID.Namespace, Hash: b.Parent}], d.age
-			age.lastUsed = min(age.lastUsed, b.LastUsed)
-			continues = age.outlasts(&previous, limits) && age.outlasts(&b, limits)
-		}
 		if !continues {
 			id := packID{scope: current, anchor: key, position: b.Position, parts: parts}
-			d = &draft{packID: id, layout: &ns.Layout, err: errUntried, canWait: true}
+			d = &draft{packID: id, layout: &ns.Layout, err: errUntried}
 			d.previous = parent.anchor
-			if seconds := limits.MaxAgeSeconds; seconds != 0 {
+			if seconds := s.index.limitsOf(current.tenant).MaxAgeSeconds; seconds != 0 {
 				d.age = packAge{b.LastUsed, seconds}
 			}
 			drafts = append(drafts, d)
 		}
 		d.hashes, d.bytes = append(d.hashes, b.ID.Hash), d.bytes+bytes
 		d.age.lastUsed = min(d.age.lastUsed, b.LastUsed)
-		d.canWait = d.canWait && !urgent.Overlaps(missing)
 		end.anchor, end.draft = d.anchor, d
 		ends[b.ID] = end
 	}
@@ -658,11 +639,7 @@ func (s *Store) askLeader(
 	ctx context.Context,
 	req *kvtierv1.ReservePackRequest,
 ) (*kvtierv1.ReservePackResponse, error) {
-	timeout := reserveTimeout
-	if len(req.GetHolds()) > 0 {
-		timeout = requestTimeout // the leader writes to the bucket
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, reserveTimeout)
 	defer cancel()
 
 	leader, known := s.leader()

@@ -223,7 +223,7 @@ func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessio
 	}
 }
 
-// copySettings passes the priorities and grants of blocks to a session's new owner, and logs and
+// copySettings passes the priorities of blocks to a session's new owner, and logs and
 // audits any that the owner did not apply.
 func (m *migrator) copySettings(rec *dirstate.Session, ns paging.NamespaceID, settings []tier.BlockSettings) {
 	failedBlocks := len(m.cluster.CopySettings(m.ctx, ids.NodeID(rec.GetOwner()), ns, settings))
@@ -231,8 +231,8 @@ func (m *migrator) copySettings(rec *dirstate.Session, ns paging.NamespaceID, se
 		return
 	}
 
-	m.log.Warn("the session's new owner did not apply the priority or grant of some blocks",
+	m.log.Warn("the session's new owner did not apply the priority of some blocks",
 		"session", rec.GetSession(), "blocks", failedBlocks)
 	m.auditFailure("cluster", "block settings lost", rec.GetSession(),
-		fmt.Sprintf("the priority or grant of %d blocks was not preserved", failedBlocks))
+		fmt.Sprintf("the priority of %d blocks was not preserved", failedBlocks))
 }

@@ -8,8 +8,11 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier/storage"
 )
+
+// guaranteeDivisor sets what the tenants without a quota are guaranteed: equal parts of 1/guaranteeDivisor of the
+// capacity that the quotas leave.
+const guaranteeDivisor = 4
 
 // This file divides an arena's capacity among tenants and chooses the sizes of their extents
 // (shared-memory allocations). Each listed tenant has a guarantee, which is never lent to others. A
@@ -98,7 +101,7 @@ func SharedExtentBytes(capacity int64, tenants int, preferredMin int64) int64 {
 		return capacity
 	}
 	share := capacity / int64(tenants)
-	size := max(share/extentsPerShare, min(preferredMin, share/storage.GuaranteeDivisor), capacity/maxSmallExtents)
+	size := max(share/extentsPerShare, min(preferredMin, share/guaranteeDivisor), capacity/maxSmallExtents)
 	return roundUp(size, paging.UnitBytes)
 }
 
@@ -168,7 +171,7 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 			numWithoutQuota++
 		}
 	}
-	equalGuarantee := remaining / storage.GuaranteeDivisor / max(numWithoutQuota, 1)
+	equalGuarantee := remaining / guaranteeDivisor / max(numWithoutQuota, 1)
 	equalGuarantee -= equalGuarantee % max(a.fixedBytes(), paging.UnitBytes)
 
 	a.mu.Lock()

@@ -24,10 +24,9 @@ const (
 	deleteBatchSize = 1024
 	deleteDelay     = 20 * time.Millisecond
 	// Metadata updates trigger a commit once there are updateBatchSize of them. They are only hints,
-	// so any beyond maxUpdates are dropped. That of a granted page triggers one at once, and has more room.
+	// so any beyond maxUpdates are dropped.
 	updateBatchSize = 4096
 	maxUpdates      = 1 << 16
-	maxGrantUpdates = 1 << 20
 )
 
 // group is the work of one commit.
@@ -55,7 +54,6 @@ type commitQueue struct {
 	updates        map[storage.Ref]metaUpdate
 	oldestDeleteAt time.Time // when the oldest pending delete was queued
 	urgent         bool      // a Store is waiting for the slots of the queued deletes
-	hasGrant       bool      // one of the updates is for a granted page
 	paused         bool      // the index has failed; deletes wait until it reopens
 	closed         bool
 }
@@ -97,12 +95,10 @@ func (q *commitQueue) update(r storage.Ref, u metaUpdate) {
 	if q.updates == nil {
 		q.updates = map[storage.Ref]metaUpdate{}
 	}
-	isGranted := u.page.GrantSeconds != 0
-	if len(q.updates) < maxUpdates || (isGranted && len(q.updates) < maxGrantUpdates) {
+	if len(q.updates) < maxUpdates {
 		q.updates[r] = u
 	}
-	q.hasGrant = q.hasGrant || isGranted
-	if isGranted || len(q.updates) >= updateBatchSize {
+	if len(q.updates) >= updateBatchSize {
 		wake(q.wake)
 	}
 }
@@ -149,7 +145,7 @@ func (q *commitQueue) nextGroup() (group, bool) {
 		hasDeletes := len(q.deletes) > 0 && !q.paused
 		deletesDue := hasDeletes && (q.urgent || q.closed || untilDue <= 0 || len(q.deletes) >= deleteBatchSize)
 		hasUpdates := len(q.updates) > 0 && !q.paused
-		updatesDue := hasUpdates && (q.closed || q.hasGrant || len(q.updates) >= updateBatchSize)
+		updatesDue := hasUpdates && (q.closed || len(q.updates) >= updateBatchSize)
 
 		// Written runs are committed immediately, and the group includes pending deletes and updates.
 		if len(q.runs) > 0 || deletesDue || updatesDue {
@@ -159,7 +155,7 @@ func (q *commitQueue) nextGroup() (group, bool) {
 				g.deletes, q.deletes, q.urgent = q.deletes, nil, false
 			}
 			if hasUpdates {
-				g.updates, q.updates, q.hasGrant = q.updates, nil, false
+				g.updates, q.updates = q.updates, nil
 			}
 			q.mu.Unlock()
 			return g, true

@@ -23,6 +23,4 @@ func TestFrozenFormats(t *testing.T) {
 	frozen.Bytes(t, "page key", key)
 	decode := func(value []byte) (record, error) { return decodeRecord(key, value) }
 	frozen.Codec(t, "page record", r, appendRecord(nil, &r), decode)
-	r.grant = 11
-	frozen.Codec(t, "granted page record", r, appendRecord(nil, &r), decode)
 }

@@ -41,7 +41,7 @@ func (idx *index) commit(records []record, deletes []storage.Ref) error {
 		// The constants allow for Pebble's per-entry and per-batch overhead.
 		b := db.NewBatchWithSize(len(records)*(recordBytes+pageKeyBytes+8) + len(deletes)*(pageKeyBytes+4) + 64)
 		var key [pageKeyBytes]byte
-		var value [recordBytes + grantBytes]byte
+		var value [recordBytes]byte
 		for _, r := range deletes {
 			if err := b.Delete(appendPageKey(key[:0], r), nil); err != nil {
 				return err

@@ -20,10 +20,6 @@ const (
 	pageKeyBytes = 1 + 4 + 4
 	recordBytes  = 112
 	recordV1     = 1
-
-	// A record with this flag has a lifetime before its checksum. Only version 0.2 and later grant one.
-	recordGranted = 1
-	grantBytes    = 4
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -39,13 +35,12 @@ type record struct {
 	key       paging.Key // derived from the namespace, hash and part; verified by Recover
 	meta      uint64     // storage.Page.Meta: the block's retention, position and last use
 	parent    uint64     // storage.Page.Parent
-	grant     uint32     // storage.Page.GrantSeconds
 }
 
 func newRecord(p *storage.Page, namespace uint32, ref storage.Ref) record {
 	return record{
 		ref: ref, namespace: namespace, hash: p.ID.Hash, part: uint16(p.ID.Part),
-		bytes: p.Bytes, sum: p.Checksum, key: p.Key, meta: p.Meta, parent: p.Parent, grant: p.GrantSeconds,
+		bytes: p.Bytes, sum: p.Checksum, key: p.Key, meta: p.Meta, parent: p.Parent,
 	}
 }
 
@@ -101,10 +96,6 @@ func appendRecord(b []byte, r *record) []byte {
 	b = append(b, r.hash[:]...)
 	b = append(b, r.key[:]...)
 	b = binary.LittleEndian.AppendUint64(b, r.parent)
-	if r.grant != 0 {
-		b[start+1] = recordGranted
-		b = binary.LittleEndian.AppendUint32(b, r.grant)
-	}
 	return binary.LittleEndian.AppendUint32(b, crc32.Checksum(b[start:], castagnoli))
 }
 
@@ -116,20 +107,16 @@ func decodeRecord(key, value []byte) (record, error) {
 	if !ok {
 		return r, fmt.Errorf("invalid record key of %d bytes: %w", len(key), paging.ErrCorrupt)
 	}
-	size := recordBytes
-	if len(value) > 1 && value[1] == recordGranted {
-		size += grantBytes
-	}
-	if len(value) != size {
-		return r, fmt.Errorf("record of %d bytes, want %d: %w", len(value), size, paging.ErrCorrupt)
+	if len(value) != recordBytes {
+		return r, fmt.Errorf("record of %d bytes, want %d: %w", len(value), recordBytes, paging.ErrCorrupt)
 	}
 
-	body := value[:size-4]
-	sum := binary.LittleEndian.Uint32(value[size-4:])
+	body := value[:recordBytes-4]
+	sum := binary.LittleEndian.Uint32(value[recordBytes-4:])
 	if crc32.Checksum(body, castagnoli) != sum {
 		return r, fmt.Errorf("record fails its checksum: %w", paging.ErrCorrupt)
 	}
-	if value[0] != recordV1 || value[1] > recordGranted {
+	if value[0] != recordV1 || value[1] != 0 {
 		return r, fmt.Errorf("record version %d flags %#x: %w", value[0], value[1], paging.ErrIncompatible)
 	}
 
@@ -144,9 +131,6 @@ func decodeRecord(key, value []byte) (record, error) {
 	copy(r.hash[:], value[36:])
 	copy(r.key[:], value[68:])
 	r.parent = le.Uint64(value[100:])
-	if value[1] == recordGranted {
-		r.grant = le.Uint32(value[108:])
-	}
 	if r.ref != keyRef {
 		return r, fmt.Errorf("record belongs to another slot: %w", paging.ErrCorrupt)
 	}

@@ -136,14 +136,13 @@ func (r *recovery) restoreRecord(key, value []byte) {
 	}
 
 	page := storage.Page{
-		ID:           paging.PageID{BlockID: paging.BlockID{Namespace: ns.id, Hash: rec.hash}, Part: int(rec.part)},
-		Key:          rec.key,
-		Bytes:        rec.bytes,
-		Checksum:     rec.sum,
-		Meta:         rec.meta,
-		Parent:       rec.parent,
-		GrantSeconds: rec.grant,
-		Generation:   ns.generation,
+		ID:         paging.PageID{BlockID: paging.BlockID{Namespace: ns.id, Hash: rec.hash}, Part: int(rec.part)},
+		Key:        rec.key,
+		Bytes:      rec.bytes,
+		Checksum:   rec.sum,
+		Meta:       rec.meta,
+		Parent:     rec.parent,
+		Generation: ns.generation,
 	}
 
 	// Offer the page to the caller without holding t.mu, because the caller takes its own lock and

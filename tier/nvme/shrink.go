@@ -22,7 +22,7 @@ import (
 const shrinkBatchPages = 4096
 
 // shrink fits the segments into a lowered budget, before recovery. It keeps the whole blocks with
-// the highest tier.MetaRank (by grant and priority, then by last use), and moves their pages out of the space
+// the highest tier.MetaRank (by priority, then by last use), and moves their pages out of the space
 // that will be removed. It increments heartbeat to show progress to the watchdog.
 //
 // Bytes are synced before their records are written, as in a normal store, so after a crash the
@@ -97,7 +97,7 @@ func (t *Tier) readBlocks(ctx context.Context, heartbeat *atomic.Int64) ([]store
 
 		t.segments[locationOf(rec.ref).Extent].writtenSlot = rec.ref
 		b := &blocks[i]
-		b.rank = max(b.rank, tier.MetaRank(&storage.Page{Meta: rec.meta, GrantSeconds: rec.grant}))
+		b.rank = max(b.rank, tier.MetaRank(rec.meta))
 		b.bytes += int64(roundUp(int(rec.bytes)))
 		b.pages = append(b.pages, storedPage{from: rec.ref, bytes: rec.bytes})
 	}

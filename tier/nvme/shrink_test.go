@@ -21,13 +21,12 @@ func storeRankedBlocks(t *testing.T, cfg Config) (pages []storage.Page) {
 	t.Helper()
 	var src [][]byte
 
-	// Four chains of 12 blocks: an idle one with a grant, one with a high priority, and a newer and an older one
-	// with priority 0. The grant of the last has ended.
+	// Four chains of 12 blocks: two idle ones with a high and a low priority, and a newer and an older one
+	// with priority 0.
 	now := uint64(time.Now().Unix())
-	for _, chain := range []struct {
-		priority, lastUsed uint64
-		grantSeconds       uint32
-	}{{0, now - 3000, 36_000}, {100, now - 2000, 0}, {0, now - 500, 0}, {0, now - 1000, 60}} {
+	for _, chain := range []struct{ priority, lastUsed uint64 }{
+		{100, now - 3000}, {1, now - 2000}, {0, now - 500}, {0, now - 1000},
+	} {
 		for position := range uint64(12) {
 			block := uint64(len(pages))
 			for part, bytes := range []uint32{20_000, 48 << 10} {
@@ -35,7 +34,6 @@ func storeRankedBlocks(t *testing.T, cfg Config) (pages []storage.Page) {
 				p.ID.Part = part
 				p.Key = paging.StorageKey(testNS, p.ID.Hash, part)
 				p.Meta = chain.lastUsed<<32 | position<<12 | chain.priority // the layout that tier.MetaRank reads
-				p.GrantSeconds = chain.grantSeconds
 				pages, src = append(pages, p), append(src, b)
 			}
 		}

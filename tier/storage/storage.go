@@ -22,8 +22,7 @@ type Page struct {
 	Meta     uint64     // a Durable persists it and returns it from Recover; see tier.MetaRank
 	Parent   uint64     // identifies the previous block of its chain, or 0; persisted like Meta
 
-	Generation   uint64 // of its namespace; see paging.PurgeList
-	GrantSeconds uint32 // its granted lifetime, or 0; persisted like Meta
+	Generation uint64 // of its namespace; see paging.PurgeList
 }
 
 // Ref is a tier's opaque handle for one page. It is valid in this process from the Store, Alloc or
@@ -47,10 +46,6 @@ type Tier interface {
 	// Close ends running calls within a bounded time and releases all resources. It is idempotent.
 	Close() error
 }
-
-// GuaranteeDivisor sets what an Arena guarantees to the tenants without a quota: equal parts of
-// 1/GuaranteeDivisor of the capacity that the quotas leave.
-const GuaranteeDivisor = 4
 
 // AnyNUMANode means that a caller of Arena.Alloc has no preference.
 const AnyNUMANode = -1
@@ -167,7 +162,7 @@ type Durable interface {
 
 	// UpdateMeta replaces the Meta and Parent of the stored page at r without blocking. p.ID, p.Bytes and
 	// p.Checksum must be those of the stored page; p.Key is ignored. The update is persisted by the
-	// next group commit or by Close, but is dropped if too many are pending. One with GrantSeconds starts a commit.
+	// next group commit or by Close, but is dropped if too many are pending.
 	UpdateMeta(p Page, r Ref)
 
 	// Recover calls keep, from one goroutine, for each page that an earlier run committed. keep

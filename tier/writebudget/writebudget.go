@@ -34,8 +34,8 @@ type Budget struct {
 	total    writeTotals
 }
 
-// writeTotals is the bytes written in the two periods that a Budget limits, and those set aside by Reserve.
-type writeTotals struct{ day, hour, reserved int64 }
+// writeTotals is the bytes written in the two periods that a Budget limits.
+type writeTotals struct{ day, hour int64 }
 
 // tenantWrites is one tenant's part of a Budget.
 type tenantWrites struct {
@@ -87,7 +87,7 @@ func (b *Budget) Allows(now time.Time, tenant string, bytes int64, valuable bool
 	defer b.mu.Unlock()
 
 	b.advanceLocked(now)
-	day := func(t writeTotals) int64 { return t.day + t.reserved }
+	day := func(t writeTotals) int64 { return t.day }
 	hour := func(t writeTotals) int64 { return t.hour }
 	if day(b.total)+bytes > b.bytesPerDay || !b.fitsLocked(tenant, bytes, b.bytesPerDay, day) {
 		return false
@@ -127,35 +127,20 @@ func (b *Budget) Spend(now time.Time, tenant string, bytes int64) {
 	defer b.mu.Unlock()
 
 	b.advanceLocked(now)
-	b.addLocked(tenant, writeTotals{day: bytes, hour: bytes})
-}
-
-// Reserve sets bytes aside for a tenant's later writes, or releases them if bytes is negative. Allows counts them
-// as spent, but Usage does not.
-func (b *Budget) Reserve(tenant string, bytes int64) {
-	if b == nil {
-		return
-	}
-
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.addLocked(tenant, writeTotals{reserved: bytes})
-}
-
-func (b *Budget) addLocked(tenant string, bytes writeTotals) {
 	if b.byTenant[tenant] == nil {
 		b.byTenant[tenant] = new(tenantWrites)
 	}
+
 	writes := b.byTenant[tenant]
-	writes.buckets[0] += bytes.day
-	writes.add(bytes)
-	b.total.add(bytes)
+	writes.buckets[0] += bytes
+	spent := writeTotals{day: bytes, hour: bytes}
+	writes.add(spent)
+	b.total.add(spent)
 }
 
 func (t *writeTotals) add(other writeTotals) {
 	t.day += other.day
 	t.hour += other.hour
-	t.reserved += other.reserved
 }
 
 // Usage returns the bytes written in the last 24 hours and the limit. Both are 0 if b is unlimited.
@@ -202,7 +187,7 @@ func (b *Budget) sumLocked() {
 	for tenant, writes := range b.byTenant {
 		writes.day, writes.hour = sumBuckets(writes.buckets[:]), sumBuckets(writes.buckets[:budgetBucketsPerHour])
 		b.total.add(writes.writeTotals)
-		if writes.day == 0 && writes.reserved == 0 {
+		if writes.day == 0 {
 			delete(b.byTenant, tenant)
 		}
 	}

@@ -75,7 +75,6 @@ def main(socket: str, name: str, other_name: str) -> None:
             try:
                 store(client, ns, chain[-1])
                 verify(client, ns, [*chain, block_hash(other_name, number)])
-                client.grant(ns, chain[-1:], 0)
                 session.wait(5)
                 break
             except (kvtier.KvtierError, RoundError) as e:

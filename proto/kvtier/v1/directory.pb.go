@@ -515,24 +515,21 @@ const (
 	LeftCause_LEFT_CAUSE_UNREACHABLE LeftCause = 8
 	// The object store did not take the blocks of the last node. This fails the drain.
 	LeftCause_LEFT_CAUSE_NOT_UPLOADED LeftCause = 9
-	// Nothing took over their grant. This fails the drain.
-	LeftCause_LEFT_CAUSE_GRANT LeftCause = 10
 )
 
 // Enum value maps for LeftCause.
 var (
 	LeftCause_name = map[int32]string{
-		0:  "LEFT_CAUSE_UNSPECIFIED",
-		1:  "LEFT_CAUSE_PEERS_FULL",
-		2:  "LEFT_CAUSE_DEADLINE",
-		3:  "LEFT_CAUSE_WRITTEN_LATE",
-		4:  "LEFT_CAUSE_REFUSED",
-		5:  "LEFT_CAUSE_PEER_DISKS",
-		6:  "LEFT_CAUSE_UNREADABLE",
-		7:  "LEFT_CAUSE_LOW_VALUE",
-		8:  "LEFT_CAUSE_UNREACHABLE",
-		9:  "LEFT_CAUSE_NOT_UPLOADED",
-		10: "LEFT_CAUSE_GRANT",
+		0: "LEFT_CAUSE_UNSPECIFIED",
+		1: "LEFT_CAUSE_PEERS_FULL",
+		2: "LEFT_CAUSE_DEADLINE",
+		3: "LEFT_CAUSE_WRITTEN_LATE",
+		4: "LEFT_CAUSE_REFUSED",
+		5: "LEFT_CAUSE_PEER_DISKS",
+		6: "LEFT_CAUSE_UNREADABLE",
+		7: "LEFT_CAUSE_LOW_VALUE",
+		8: "LEFT_CAUSE_UNREACHABLE",
+		9: "LEFT_CAUSE_NOT_UPLOADED",
 	}
 	LeftCause_value = map[string]int32{
 		"LEFT_CAUSE_UNSPECIFIED":  0,
@@ -545,7 +542,6 @@ var (
 		"LEFT_CAUSE_LOW_VALUE":    7,
 		"LEFT_CAUSE_UNREACHABLE":  8,
 		"LEFT_CAUSE_NOT_UPLOADED": 9,
-		"LEFT_CAUSE_GRANT":        10,
 	}
 )
 
@@ -5650,7 +5646,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x12STEP_STATE_RUNNING\x10\x02\x12\x13\n" +
 	"\x0fSTEP_STATE_DONE\x10\x03\x12\x15\n" +
 	"\x11STEP_STATE_FAILED\x10\x04\x12\x16\n" +
-	"\x12STEP_STATE_SKIPPED\x10\x05*\xaf\x02\n" +
+	"\x12STEP_STATE_SKIPPED\x10\x05*\x99\x02\n" +
 	"\tLeftCause\x12\x1a\n" +
 	"\x16LEFT_CAUSE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15LEFT_CAUSE_PEERS_FULL\x10\x01\x12\x17\n" +
@@ -5661,9 +5657,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x15LEFT_CAUSE_UNREADABLE\x10\x06\x12\x18\n" +
 	"\x14LEFT_CAUSE_LOW_VALUE\x10\a\x12\x1a\n" +
 	"\x16LEFT_CAUSE_UNREACHABLE\x10\b\x12\x1b\n" +
-	"\x17LEFT_CAUSE_NOT_UPLOADED\x10\t\x12\x14\n" +
-	"\x10LEFT_CAUSE_GRANT\x10\n" +
-	"*\xb8\x02\n" +
+	"\x17LEFT_CAUSE_NOT_UPLOADED\x10\t*\xb8\x02\n" +
 	"\x0fDirectoryResult\x12 \n" +
 	"\x1cDIRECTORY_RESULT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13DIRECTORY_RESULT_OK\x10\x01\x12\x1a\n" +

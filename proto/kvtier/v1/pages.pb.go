@@ -2635,8 +2635,7 @@ type AdmitLoadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The forecast exceeds max_wait, so the engine should compute the blocks after admitted_blocks.
 	Declined bool `protobuf:"varint,1,opt,name=declined,proto3" json:"declined,omitempty"`
-	// The usable prefix to load. If declined, it has only the leading blocks that are in memory or under a
-	// grant.
+	// The usable prefix to load. If declined, it has only the leading blocks that are in memory.
 	AdmittedBlocks uint32 `protobuf:"varint,2,opt,name=admitted_blocks,json=admittedBlocks,proto3" json:"admitted_blocks,omitempty"`
 	// The predicted wait for the whole hit. A source without a recent measurement counts as instant.
 	Forecast      *durationpb.Duration `protobuf:"bytes,3,opt,name=forecast,proto3" json:"forecast,omitempty"`
@@ -3220,7 +3219,7 @@ type ReserveRequest struct {
 	// priority, within half of the tenant's RAM. This includes the blocks that are stored already, and overrides
 	// Retention.low_value.
 	Handover bool `protobuf:"varint,15,opt,name=handover,proto3" json:"handover,omitempty"`
-	// Store the blocks on this node even if a peer has them, because a grant or a priority relies on this copy.
+	// Store the blocks on this node even if a peer has them, because a priority relies on this copy.
 	// durable and handover imply it.
 	Local         bool `protobuf:"varint,16,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -4468,158 +4467,6 @@ func (x *DropResponse) GetOutcomes() []byte {
 	return nil
 }
 
-// GrantRequest is the request for Grant.
-type GrantRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Namespace id, 32 bytes.
-	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashes of the whole prompt, from its start, 32 bytes each. The caller must write or fetch those
-	// that this node does not store. The grant breaks if they have not arrived within its lifetime, which
-	// counts as at least 1 min and at most 15 min for this.
-	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// Time for which each block stays after its last use, at most 72 h. A longer one that a block has is kept.
-	// 0: withdraw the caller's earlier grant from the blocks that have not arrived, because it will not write them.
-	Lifetime *durationpb.Duration `protobuf:"bytes,3,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
-	// A hash of the request's cache salt, or 0 if it has none. The grants of one salt may hold only a share of the
-	// tenant's. The node does not store it.
-	SaltHash uint32 `protobuf:"fixed32,4,opt,name=salt_hash,json=saltHash,proto3" json:"salt_hash,omitempty"`
-	// Only restart the lifetime of those blocks that have one, and ignore the lifetime above. Unlike Touch, this
-	// does not count as a reuse.
-	Renew         bool `protobuf:"varint,5,opt,name=renew,proto3" json:"renew,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GrantRequest) Reset() {
-	*x = GrantRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GrantRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GrantRequest) ProtoMessage() {}
-
-func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
-func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
-}
-
-func (x *GrantRequest) GetNamespaceId() []byte {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return nil
-}
-
-func (x *GrantRequest) GetBlockHashes() []byte {
-	if x != nil {
-		return x.BlockHashes
-	}
-	return nil
-}
-
-func (x *GrantRequest) GetLifetime() *durationpb.Duration {
-	if x != nil {
-		return x.Lifetime
-	}
-	return nil
-}
-
-func (x *GrantRequest) GetSaltHash() uint32 {
-	if x != nil {
-		return x.SaltHash
-	}
-	return 0
-}
-
-func (x *GrantRequest) GetRenew() bool {
-	if x != nil {
-		return x.Renew
-	}
-	return false
-}
-
-// GrantResponse is the response of Grant. A grant covers all blocks or none.
-type GrantResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The granted lifetime, which the tenant's maximum age may shorten. 0: none.
-	Lifetime *durationpb.Duration `protobuf:"bytes,1,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
-	// Why the node has refused: "space", "write_budget", "disks", "draining" or "salt_share". More may be added.
-	// Empty: it has not.
-	Refusal string `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`
-	// Leading blocks that this node stores already.
-	StoredBlocks  uint32 `protobuf:"varint,3,opt,name=stored_blocks,json=storedBlocks,proto3" json:"stored_blocks,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GrantResponse) Reset() {
-	*x = GrantResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GrantResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GrantResponse) ProtoMessage() {}
-
-func (x *GrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GrantResponse.ProtoReflect.Descriptor instead.
-func (*GrantResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
-}
-
-func (x *GrantResponse) GetLifetime() *durationpb.Duration {
-	if x != nil {
-		return x.Lifetime
-	}
-	return nil
-}
-
-func (x *GrantResponse) GetRefusal() string {
-	if x != nil {
-		return x.Refusal
-	}
-	return ""
-}
-
-func (x *GrantResponse) GetStoredBlocks() uint32 {
-	if x != nil {
-		return x.StoredBlocks
-	}
-	return 0
-}
-
 // ReadPagesRequest is the request for ReadPages.
 type ReadPagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4649,7 +4496,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4661,7 +4508,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4674,7 +4521,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -4756,7 +4603,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4768,7 +4615,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4781,7 +4628,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -4846,7 +4693,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4858,7 +4705,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4871,7 +4718,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -4930,7 +4777,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4942,7 +4789,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4955,7 +4802,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -5016,7 +4863,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5028,7 +4875,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5041,7 +4888,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -5116,7 +4963,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5128,7 +4975,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5141,7 +4988,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -5225,7 +5072,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5237,7 +5084,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5250,7 +5097,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -5279,7 +5126,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5291,7 +5138,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5304,7 +5151,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -5357,7 +5204,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[62]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5369,7 +5216,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[62]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5382,7 +5229,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{62}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -5417,7 +5264,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[63]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5429,7 +5276,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[63]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5442,7 +5289,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{63}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -5773,17 +5620,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"*\n" +
 	"\fDropResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xbe\x01\n" +
-	"\fGrantRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x125\n" +
-	"\blifetime\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\blifetime\x12\x1b\n" +
-	"\tsalt_hash\x18\x04 \x01(\aR\bsaltHash\x12\x14\n" +
-	"\x05renew\x18\x05 \x01(\bR\x05renew\"\x85\x01\n" +
-	"\rGrantResponse\x125\n" +
-	"\blifetime\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\blifetime\x12\x18\n" +
-	"\arefusal\x18\x02 \x01(\tR\arefusal\x12#\n" +
-	"\rstored_blocks\x18\x03 \x01(\rR\fstoredBlocks\"\xe7\x02\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xe7\x02\n" +
 	"\x10ReadPagesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5895,7 +5732,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x14ITEM_OUTCOME_CLIPPED\x10\x02\x12\x19\n" +
 	"\x15ITEM_OUTCOME_DEFERRED\x10\x03\x12\x19\n" +
 	"\x15ITEM_OUTCOME_REJECTED\x10\x04\x12\x18\n" +
-	"\x14ITEM_OUTCOME_MISSING\x10\x052\xdb\t\n" +
+	"\x14ITEM_OUTCOME_MISSING\x10\x052\x9f\t\n" +
 	"\fPagesService\x12A\n" +
 	"\x06Attach\x12\x18.kvtier.v1.AttachRequest\x1a\x19.kvtier.v1.AttachResponse(\x010\x01\x127\n" +
 	"\x04Ping\x12\x16.kvtier.v1.PingRequest\x1a\x17.kvtier.v1.PingResponse\x12^\n" +
@@ -5910,8 +5747,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x06Cancel\x12\x18.kvtier.v1.CancelRequest\x1a\x19.kvtier.v1.CancelResponse\x12=\n" +
 	"\x06Retain\x12\x18.kvtier.v1.RetainRequest\x1a\x19.kvtier.v1.RetainResponse\x12=\n" +
 	"\x06Demote\x12\x18.kvtier.v1.DemoteRequest\x1a\x19.kvtier.v1.DemoteResponse\x127\n" +
-	"\x04Drop\x12\x16.kvtier.v1.DropRequest\x1a\x17.kvtier.v1.DropResponse\x12:\n" +
-	"\x05Grant\x12\x17.kvtier.v1.GrantRequest\x1a\x18.kvtier.v1.GrantResponse\x12H\n" +
+	"\x04Drop\x12\x16.kvtier.v1.DropRequest\x1a\x17.kvtier.v1.DropResponse\x12H\n" +
 	"\tReadPages\x12\x1b.kvtier.v1.ReadPagesRequest\x1a\x1c.kvtier.v1.ReadPagesResponse0\x01\x12K\n" +
 	"\n" +
 	"WritePages\x12\x1c.kvtier.v1.WritePagesRequest\x1a\x1d.kvtier.v1.WritePagesResponse(\x01\x12U\n" +
@@ -5930,7 +5766,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(CpuCopyCause)(0),                 // 0: kvtier.v1.CpuCopyCause
 	(ResumeData)(0),                   // 1: kvtier.v1.ResumeData
@@ -5990,25 +5826,23 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*DemoteResponse)(nil),            // 55: kvtier.v1.DemoteResponse
 	(*DropRequest)(nil),               // 56: kvtier.v1.DropRequest
 	(*DropResponse)(nil),              // 57: kvtier.v1.DropResponse
-	(*GrantRequest)(nil),              // 58: kvtier.v1.GrantRequest
-	(*GrantResponse)(nil),             // 59: kvtier.v1.GrantResponse
-	(*ReadPagesRequest)(nil),          // 60: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 61: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 62: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 63: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 64: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 65: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 66: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 67: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 68: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 69: kvtier.v1.RegisterRegionResponse
-	nil,                               // 70: kvtier.v1.Hello.SettingDigestsEntry
-	(*EngineInstance)(nil),            // 71: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 72: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 73: google.protobuf.Duration
-	(Tier)(0),                         // 74: kvtier.v1.Tier
-	(*Layout)(nil),                    // 75: kvtier.v1.Layout
-	(Reason)(0),                       // 76: kvtier.v1.Reason
+	(*ReadPagesRequest)(nil),          // 58: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 59: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 60: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 61: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 62: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 63: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 64: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 65: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 66: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 67: kvtier.v1.RegisterRegionResponse
+	nil,                               // 68: kvtier.v1.Hello.SettingDigestsEntry
+	(*EngineInstance)(nil),            // 69: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 70: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 71: google.protobuf.Duration
+	(Tier)(0),                         // 72: kvtier.v1.Tier
+	(*Layout)(nil),                    // 73: kvtier.v1.Layout
+	(Reason)(0),                       // 74: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	10, // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
@@ -6022,107 +5856,103 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	8,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
 	9,  // 9: kvtier.v1.AttachRequest.cpu_copies:type_name -> kvtier.v1.CpuCopies
 	0,  // 10: kvtier.v1.CpuCopies.cause:type_name -> kvtier.v1.CpuCopyCause
-	71, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	70, // 12: kvtier.v1.Hello.setting_digests:type_name -> kvtier.v1.Hello.SettingDigestsEntry
+	69, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	68, // 12: kvtier.v1.Hello.setting_digests:type_name -> kvtier.v1.Hello.SettingDigestsEntry
 	13, // 13: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
 	32, // 14: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
 	37, // 15: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
 	39, // 16: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	72, // 17: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	70, // 17: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
 	16, // 18: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
 	48, // 19: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
 	18, // 20: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
 	45, // 21: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
 	14, // 22: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
 	15, // 23: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	73, // 24: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	74, // 25: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	73, // 26: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	75, // 27: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	71, // 24: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	72, // 25: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	71, // 26: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	73, // 27: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
 	2,  // 28: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
 	24, // 29: kvtier.v1.LookupRequest.prompt:type_name -> kvtier.v1.Prompt
 	1,  // 30: kvtier.v1.Prompt.resume_data:type_name -> kvtier.v1.ResumeData
 	27, // 31: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
 	23, // 32: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
 	2,  // 33: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	74, // 34: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	73, // 35: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	73, // 36: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	72, // 34: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	71, // 35: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	71, // 36: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
 	29, // 37: kvtier.v1.FetchRequest.load:type_name -> kvtier.v1.Load
 	29, // 38: kvtier.v1.AdmitLoadRequest.load:type_name -> kvtier.v1.Load
-	73, // 39: kvtier.v1.AdmitLoadRequest.max_wait:type_name -> google.protobuf.Duration
-	73, // 40: kvtier.v1.AdmitLoadResponse.forecast:type_name -> google.protobuf.Duration
+	71, // 39: kvtier.v1.AdmitLoadRequest.max_wait:type_name -> google.protobuf.Duration
+	71, // 40: kvtier.v1.AdmitLoadResponse.forecast:type_name -> google.protobuf.Duration
 	33, // 41: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	73, // 42: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	76, // 43: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	73, // 44: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	73, // 45: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	73, // 46: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	73, // 47: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	71, // 42: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	74, // 43: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	71, // 44: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	71, // 45: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	71, // 46: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	71, // 47: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
 	51, // 48: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
 	11, // 49: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
 	40, // 50: kvtier.v1.CommitRequest.next:type_name -> kvtier.v1.ReserveRequest
 	41, // 51: kvtier.v1.CommitResponse.next:type_name -> kvtier.v1.ReserveResponse
-	74, // 52: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	73, // 53: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	72, // 52: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	71, // 53: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
 	29, // 54: kvtier.v1.PrefetchRequest.load:type_name -> kvtier.v1.Load
-	76, // 55: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	73, // 56: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	74, // 55: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	71, // 56: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
 	51, // 57: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
 	4,  // 58: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
-	74, // 59: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	73, // 60: kvtier.v1.GrantRequest.lifetime:type_name -> google.protobuf.Duration
-	73, // 61: kvtier.v1.GrantResponse.lifetime:type_name -> google.protobuf.Duration
-	2,  // 62: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	73, // 63: kvtier.v1.ReadPagesRequest.timeout:type_name -> google.protobuf.Duration
-	62, // 64: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	63, // 65: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	33, // 66: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	65, // 67: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	63, // 68: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	51, // 69: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	68, // 70: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	6,  // 71: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	19, // 72: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	21, // 73: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	23, // 74: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	30, // 75: kvtier.v1.PagesService.AdmitLoad:input_type -> kvtier.v1.AdmitLoadRequest
-	34, // 76: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	40, // 77: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	42, // 78: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	44, // 79: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	46, // 80: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	49, // 81: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	52, // 82: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	54, // 83: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	56, // 84: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	58, // 85: kvtier.v1.PagesService.Grant:input_type -> kvtier.v1.GrantRequest
-	60, // 86: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	64, // 87: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	67, // 88: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	12, // 89: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	20, // 90: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	22, // 91: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	25, // 92: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	31, // 93: kvtier.v1.PagesService.AdmitLoad:output_type -> kvtier.v1.AdmitLoadResponse
-	35, // 94: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	41, // 95: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	43, // 96: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	45, // 97: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	47, // 98: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	50, // 99: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	53, // 100: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	55, // 101: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	57, // 102: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	59, // 103: kvtier.v1.PagesService.Grant:output_type -> kvtier.v1.GrantResponse
-	61, // 104: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	66, // 105: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	69, // 106: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	89, // [89:107] is the sub-list for method output_type
-	71, // [71:89] is the sub-list for method input_type
-	71, // [71:71] is the sub-list for extension type_name
-	71, // [71:71] is the sub-list for extension extendee
-	0,  // [0:71] is the sub-list for field type_name
+	72, // 59: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	2,  // 60: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	71, // 61: kvtier.v1.ReadPagesRequest.timeout:type_name -> google.protobuf.Duration
+	60, // 62: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	61, // 63: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	33, // 64: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	63, // 65: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	61, // 66: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	51, // 67: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	66, // 68: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	6,  // 69: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	19, // 70: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	21, // 71: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	23, // 72: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	30, // 73: kvtier.v1.PagesService.AdmitLoad:input_type -> kvtier.v1.AdmitLoadRequest
+	34, // 74: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	40, // 75: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	42, // 76: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	44, // 77: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	46, // 78: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	49, // 79: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	52, // 80: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	54, // 81: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	56, // 82: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	58, // 83: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	62, // 84: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	65, // 85: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	12, // 86: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	20, // 87: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	22, // 88: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	25, // 89: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	31, // 90: kvtier.v1.PagesService.AdmitLoad:output_type -> kvtier.v1.AdmitLoadResponse
+	35, // 91: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	41, // 92: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	43, // 93: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	45, // 94: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	47, // 95: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	50, // 96: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	53, // 97: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	55, // 98: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	57, // 99: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	59, // 100: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	64, // 101: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	67, // 102: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	86, // [86:103] is the sub-list for method output_type
+	69, // [69:86] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -6156,22 +5986,22 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Purged)(nil),
 	}
 	file_kvtier_v1_pages_proto_msgTypes[34].OneofWrappers = []any{}
-	file_kvtier_v1_pages_proto_msgTypes[55].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[53].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[58].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[56].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[59].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[57].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   65,
+			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -46,7 +46,6 @@ const (
 	PagesService_Retain_FullMethodName            = "/kvtier.v1.PagesService/Retain"
 	PagesService_Demote_FullMethodName            = "/kvtier.v1.PagesService/Demote"
 	PagesService_Drop_FullMethodName              = "/kvtier.v1.PagesService/Drop"
-	PagesService_Grant_FullMethodName             = "/kvtier.v1.PagesService/Grant"
 	PagesService_ReadPages_FullMethodName         = "/kvtier.v1.PagesService/ReadPages"
 	PagesService_WritePages_FullMethodName        = "/kvtier.v1.PagesService/WritePages"
 	PagesService_RegisterRegion_FullMethodName    = "/kvtier.v1.PagesService/RegisterRegion"
@@ -92,9 +91,6 @@ type PagesServiceClient interface {
 	Demote(ctx context.Context, in *DemoteRequest, opts ...grpc.CallOption) (*DemoteResponse, error)
 	// Drop removes blocks from every tier of this node.
 	Drop(ctx context.Context, in *DropRequest, opts ...grpc.CallOption) (*DropResponse, error)
-	// Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
-	// be stored yet. The call does no I/O.
-	Grant(ctx context.Context, in *GrantRequest, opts ...grpc.CallOption) (*GrantResponse, error)
 	// ReadPages streams the bytes of pages to a client that is not co-located.
 	ReadPages(ctx context.Context, in *ReadPagesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadPagesResponse], error)
 	// WritePages stores pages streamed by a client that is not co-located. The first message is the
@@ -256,16 +252,6 @@ func (c *pagesServiceClient) Drop(ctx context.Context, in *DropRequest, opts ...
 	return out, nil
 }
 
-func (c *pagesServiceClient) Grant(ctx context.Context, in *GrantRequest, opts ...grpc.CallOption) (*GrantResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(GrantResponse)
-	err := c.cc.Invoke(ctx, PagesService_Grant_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *pagesServiceClient) ReadPages(ctx context.Context, in *ReadPagesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadPagesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &PagesService_ServiceDesc.Streams[1], PagesService_ReadPages_FullMethodName, cOpts...)
@@ -348,9 +334,6 @@ type PagesServiceServer interface {
 	Demote(context.Context, *DemoteRequest) (*DemoteResponse, error)
 	// Drop removes blocks from every tier of this node.
 	Drop(context.Context, *DropRequest) (*DropResponse, error)
-	// Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
-	// be stored yet. The call does no I/O.
-	Grant(context.Context, *GrantRequest) (*GrantResponse, error)
 	// ReadPages streams the bytes of pages to a client that is not co-located.
 	ReadPages(*ReadPagesRequest, grpc.ServerStreamingServer[ReadPagesResponse]) error
 	// WritePages stores pages streamed by a client that is not co-located. The first message is the
@@ -410,9 +393,6 @@ func (UnimplementedPagesServiceServer) Demote(context.Context, *DemoteRequest) (
 }
 func (UnimplementedPagesServiceServer) Drop(context.Context, *DropRequest) (*DropResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Drop not implemented")
-}
-func (UnimplementedPagesServiceServer) Grant(context.Context, *GrantRequest) (*GrantResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Grant not implemented")
 }
 func (UnimplementedPagesServiceServer) ReadPages(*ReadPagesRequest, grpc.ServerStreamingServer[ReadPagesResponse]) error {
 	return status.Error(codes.Unimplemented, "method ReadPages not implemented")
@@ -685,24 +665,6 @@ func _PagesService_Drop_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
-func _PagesService_Grant_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(GrantRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PagesServiceServer).Grant(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PagesService_Grant_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PagesServiceServer).Grant(ctx, req.(*GrantRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _PagesService_ReadPages_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ReadPagesRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -797,10 +759,6 @@ var PagesService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Drop",
 			Handler:    _PagesService_Drop_Handler,
-		},
-		{
-			MethodName: "Grant",
-			Handler:    _PagesService_Grant_Handler,
 		},
 		{
 			MethodName: "RegisterRegion",

@@ -764,9 +764,7 @@ type PullBlocksRequest struct {
 	// Parent of each block, 32 bytes each; zero if unknown. Empty: the blocks are consecutive.
 	ParentHashes []byte `protobuf:"bytes,6,opt,name=parent_hashes,json=parentHashes,proto3" json:"parent_hashes,omitempty"`
 	// Why the blocks are copied. Required.
-	Purpose CopyPurpose `protobuf:"varint,7,opt,name=purpose,proto3,enum=kvtier.v1.CopyPurpose" json:"purpose,omitempty"`
-	// Settings of the granted blocks, which apply as they arrive. In a drain, a refused grant counts as no space.
-	Grants        []*BlockSettings `protobuf:"bytes,8,rep,name=grants,proto3" json:"grants,omitempty"`
+	Purpose       CopyPurpose `protobuf:"varint,7,opt,name=purpose,proto3,enum=kvtier.v1.CopyPurpose" json:"purpose,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -848,13 +846,6 @@ func (x *PullBlocksRequest) GetPurpose() CopyPurpose {
 		return x.Purpose
 	}
 	return CopyPurpose_COPY_PURPOSE_UNSPECIFIED
-}
-
-func (x *PullBlocksRequest) GetGrants() []*BlockSettings {
-	if x != nil {
-		return x.Grants
-	}
-	return nil
 }
 
 // PullBlocksResponse is the response of PeerService.PullBlocks.
@@ -1063,7 +1054,7 @@ type OfferedBlock struct {
 	IdleMs uint64 `protobuf:"varint,4,opt,name=idle_ms,json=idleMs,proto3" json:"idle_ms,omitempty"`
 	// Hits so far.
 	Hits uint32 `protobuf:"varint,5,opt,name=hits,proto3" json:"hits,omitempty"`
-	// Its retention, if it has a priority. Never a grant.
+	// Its retention, if it has a priority.
 	Settings      *BlockSettings `protobuf:"bytes,6,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1215,7 +1206,7 @@ func (x *OfferBlocksResponse) GetVictimIdleMs() uint64 {
 	return 0
 }
 
-// BlockSettings holds the retention and the grant that clients have set on one block.
+// BlockSettings holds the retention that clients have set on one block.
 type BlockSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Block hash, 32 bytes.
@@ -1229,13 +1220,9 @@ type BlockSettings struct {
 	// The part of ttl_seconds that has passed since the last refresh.
 	ElapsedSeconds uint32 `protobuf:"varint,6,opt,name=elapsed_seconds,json=elapsedSeconds,proto3" json:"elapsed_seconds,omitempty"`
 	// The block is one of the two copies of a mirrored session's block.
-	Mirrored bool `protobuf:"varint,7,opt,name=mirrored,proto3" json:"mirrored,omitempty"`
-	// Granted lifetime after each use. 0: no grant.
-	GrantSeconds uint32 `protobuf:"varint,8,opt,name=grant_seconds,json=grantSeconds,proto3" json:"grant_seconds,omitempty"`
-	// Time until the grant ends without another use.
-	GrantRemainingSeconds uint32 `protobuf:"varint,9,opt,name=grant_remaining_seconds,json=grantRemainingSeconds,proto3" json:"grant_remaining_seconds,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	Mirrored      bool `protobuf:"varint,7,opt,name=mirrored,proto3" json:"mirrored,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BlockSettings) Reset() {
@@ -1310,20 +1297,6 @@ func (x *BlockSettings) GetMirrored() bool {
 	return false
 }
 
-func (x *BlockSettings) GetGrantSeconds() uint32 {
-	if x != nil {
-		return x.GrantSeconds
-	}
-	return 0
-}
-
-func (x *BlockSettings) GetGrantRemainingSeconds() uint32 {
-	if x != nil {
-		return x.GrantRemainingSeconds
-	}
-	return 0
-}
-
 // MergeBlockSettingsRequest is the request of PeerService.MergeBlockSettings.
 type MergeBlockSettingsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1382,7 +1355,7 @@ func (x *MergeBlockSettingsRequest) GetBlocks() []*BlockSettings {
 // MergeBlockSettingsResponse is the response of PeerService.MergeBlockSettings.
 type MergeBlockSettingsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Per block. False if the receiver lacks the block or has no room for its grant.
+	// Per block. False if the receiver lacks the block.
 	Applied       []bool `protobuf:"varint,1,rep,packed,name=applied,proto3" json:"applied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3350,8 +3323,6 @@ type ReservePackRequest struct {
 	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Keys of the first blocks of stored packs that were used recently, 16 bytes each.
 	Used []byte `protobuf:"bytes,4,opt,name=used,proto3" json:"used,omitempty"`
-	// Packs to keep for their grants, in the format of holds.json. Only for a request without a name.
-	Holds []byte `protobuf:"bytes,5,opt,name=holds,proto3" json:"holds,omitempty"`
 	// A drain's upload gets room first, even if another node is uploading its blocks.
 	Urgent        bool `protobuf:"varint,6,opt,name=urgent,proto3" json:"urgent,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3416,13 +3387,6 @@ func (x *ReservePackRequest) GetUsed() []byte {
 	return nil
 }
 
-func (x *ReservePackRequest) GetHolds() []byte {
-	if x != nil {
-		return x.Holds
-	}
-	return nil
-}
-
 func (x *ReservePackRequest) GetUrgent() bool {
 	if x != nil {
 		return x.Urgent
@@ -3438,9 +3402,7 @@ type ReservePackResponse struct {
 	// There is no room yet.
 	Full bool `protobuf:"varint,2,opt,name=full,proto3" json:"full,omitempty"`
 	// The latest epoch that the cluster has used. Only for a request without a name.
-	Epoch uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// Per hold of the request: whether the leader has admitted and recorded it.
-	Held          []bool `protobuf:"varint,4,rep,packed,name=held,proto3" json:"held,omitempty"`
+	Epoch         uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3496,96 +3458,6 @@ func (x *ReservePackResponse) GetEpoch() uint32 {
 	return 0
 }
 
-func (x *ReservePackResponse) GetHeld() []bool {
-	if x != nil {
-		return x.Held
-	}
-	return nil
-}
-
-// GetGrantTotalsRequest is the request of PeerService.GetGrantTotals.
-type GetGrantTotalsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GetGrantTotalsRequest) Reset() {
-	*x = GetGrantTotalsRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GetGrantTotalsRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GetGrantTotalsRequest) ProtoMessage() {}
-
-func (x *GetGrantTotalsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GetGrantTotalsRequest.ProtoReflect.Descriptor instead.
-func (*GetGrantTotalsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{52}
-}
-
-// GetGrantTotalsResponse is the response of PeerService.GetGrantTotals.
-type GetGrantTotalsResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Granted tokens that the object store does not keep.
-	TokensByTenant map[string]int64 `protobuf:"bytes,1,rep,name=tokens_by_tenant,json=tokensByTenant,proto3" json:"tokens_by_tenant,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *GetGrantTotalsResponse) Reset() {
-	*x = GetGrantTotalsResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GetGrantTotalsResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GetGrantTotalsResponse) ProtoMessage() {}
-
-func (x *GetGrantTotalsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GetGrantTotalsResponse.ProtoReflect.Descriptor instead.
-func (*GetGrantTotalsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{53}
-}
-
-func (x *GetGrantTotalsResponse) GetTokensByTenant() map[string]int64 {
-	if x != nil {
-		return x.TokensByTenant
-	}
-	return nil
-}
-
 // PollTraceRequest is the request of PeerService.PollTrace.
 type PollTraceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3605,7 +3477,7 @@ type PollTraceRequest struct {
 
 func (x *PollTraceRequest) Reset() {
 	*x = PollTraceRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[54]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3617,7 +3489,7 @@ func (x *PollTraceRequest) String() string {
 func (*PollTraceRequest) ProtoMessage() {}
 
 func (x *PollTraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[54]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3630,7 +3502,7 @@ func (x *PollTraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollTraceRequest.ProtoReflect.Descriptor instead.
 func (*PollTraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PollTraceRequest) GetKey() []byte {
@@ -3691,7 +3563,7 @@ type PollTraceResponse struct {
 
 func (x *PollTraceResponse) Reset() {
 	*x = PollTraceResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[55]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3703,7 +3575,7 @@ func (x *PollTraceResponse) String() string {
 func (*PollTraceResponse) ProtoMessage() {}
 
 func (x *PollTraceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[55]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3716,7 +3588,7 @@ func (x *PollTraceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollTraceResponse.ProtoReflect.Descriptor instead.
 func (*PollTraceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PollTraceResponse) GetStream() uint64 {
@@ -3785,7 +3657,7 @@ type TraceCall struct {
 
 func (x *TraceCall) Reset() {
 	*x = TraceCall{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[56]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3797,7 +3669,7 @@ func (x *TraceCall) String() string {
 func (*TraceCall) ProtoMessage() {}
 
 func (x *TraceCall) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[56]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3810,7 +3682,7 @@ func (x *TraceCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceCall.ProtoReflect.Descriptor instead.
 func (*TraceCall) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TraceCall) GetAt() *durationpb.Duration {
@@ -3889,7 +3761,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05parts\x18\x03 \x03(\x06R\x05parts\x12#\n" +
 	"\x04tier\x18\x04 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"/\n" +
 	"\x17GetMissingPartsResponse\x12\x14\n" +
-	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\xba\x02\n" +
+	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\x88\x02\n" +
 	"\x11PullBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1c\n" +
@@ -3897,8 +3769,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12#\n" +
 	"\rparent_hashes\x18\x06 \x01(\fR\fparentHashes\x120\n" +
-	"\apurpose\x18\a \x01(\x0e2\x16.kvtier.v1.CopyPurposeR\apurpose\x120\n" +
-	"\x06grants\x18\b \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06grants\"D\n" +
+	"\apurpose\x18\a \x01(\x0e2\x16.kvtier.v1.CopyPurposeR\apurpose\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\areasons\x18\x02 \x01(\fR\areasons\"\xe6\x02\n" +
@@ -3931,7 +3802,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x04kept\x18\x01 \x03(\bR\x04kept\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\areasons\x18\x03 \x01(\fR\areasons\x12$\n" +
-	"\x0evictim_idle_ms\x18\x04 \x01(\x04R\fvictimIdleMs\"\xb9\x02\n" +
+	"\x0evictim_idle_ms\x18\x04 \x01(\x04R\fvictimIdleMs\"\xdc\x01\n" +
 	"\rBlockSettings\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1a\n" +
@@ -3940,9 +3811,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"ttlSeconds\x12$\n" +
 	"\x0erefresh_on_hit\x18\x04 \x01(\bR\frefreshOnHit\x12'\n" +
 	"\x0felapsed_seconds\x18\x06 \x01(\rR\x0eelapsedSeconds\x12\x1a\n" +
-	"\bmirrored\x18\a \x01(\bR\bmirrored\x12#\n" +
-	"\rgrant_seconds\x18\b \x01(\rR\fgrantSeconds\x126\n" +
-	"\x17grant_remaining_seconds\x18\t \x01(\rR\x15grantRemainingSecondsJ\x04\b\x05\x10\x06\"p\n" +
+	"\bmirrored\x18\a \x01(\bR\bmirroredJ\x04\b\x05\x10\x06\"p\n" +
 	"\x19MergeBlockSettingsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x120\n" +
 	"\x06blocks\x18\x02 \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06blocks\"6\n" +
@@ -4068,25 +3937,17 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\trequester\x18\x05 \x01(\tR\trequester\"V\n" +
 	"\x13HintSessionResponse\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12'\n" +
-	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks\"\x94\x01\n" +
+	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks\"~\n" +
 	"\x12ReservePackRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x12\n" +
-	"\x04used\x18\x04 \x01(\fR\x04used\x12\x14\n" +
-	"\x05holds\x18\x05 \x01(\fR\x05holds\x12\x16\n" +
-	"\x06urgent\x18\x06 \x01(\bR\x06urgent\"q\n" +
+	"\x04used\x18\x04 \x01(\fR\x04used\x12\x16\n" +
+	"\x06urgent\x18\x06 \x01(\bR\x06urgent\"]\n" +
 	"\x13ReservePackResponse\x12\x1c\n" +
 	"\tduplicate\x18\x01 \x01(\bR\tduplicate\x12\x12\n" +
 	"\x04full\x18\x02 \x01(\bR\x04full\x12\x14\n" +
-	"\x05epoch\x18\x03 \x01(\rR\x05epoch\x12\x12\n" +
-	"\x04held\x18\x04 \x03(\bR\x04held\"\x17\n" +
-	"\x15GetGrantTotalsRequest\"\xbc\x01\n" +
-	"\x16GetGrantTotalsResponse\x12_\n" +
-	"\x10tokens_by_tenant\x18\x01 \x03(\v25.kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntryR\x0etokensByTenant\x1aA\n" +
-	"\x13TokensByTenantEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xa2\x01\n" +
+	"\x05epoch\x18\x03 \x01(\rR\x05epoch\"\xa2\x01\n" +
 	"\x10PollTraceRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x128\n" +
 	"\bselector\x18\x02 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x16\n" +
@@ -4112,7 +3973,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x16COPY_PURPOSE_MIGRATION\x10\x01\x12\x16\n" +
 	"\x12COPY_PURPOSE_DRAIN\x10\x02\x12\x16\n" +
 	"\x12COPY_PURPOSE_SPILL\x10\x03\x12\x17\n" +
-	"\x13COPY_PURPOSE_MIRROR\x10\x042\xed\x16\n" +
+	"\x13COPY_PURPOSE_MIRROR\x10\x042\x96\x16\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -4122,7 +3983,6 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"PullBlocks\x12\x1c.kvtier.v1.PullBlocksRequest\x1a\x1d.kvtier.v1.PullBlocksResponse\x12L\n" +
 	"\vOfferBlocks\x12\x1d.kvtier.v1.OfferBlocksRequest\x1a\x1e.kvtier.v1.OfferBlocksResponse\x12a\n" +
 	"\x12MergeBlockSettings\x12$.kvtier.v1.MergeBlockSettingsRequest\x1a%.kvtier.v1.MergeBlockSettingsResponse\x12U\n" +
-	"\x0eGetGrantTotals\x12 .kvtier.v1.GetGrantTotalsRequest\x1a!.kvtier.v1.GetGrantTotalsResponse\x12U\n" +
 	"\x0eProbeBandwidth\x12 .kvtier.v1.ProbeBandwidthRequest\x1a!.kvtier.v1.ProbeBandwidthResponse\x12[\n" +
 	"\x10PutSessionHashes\x12\".kvtier.v1.PutSessionHashesRequest\x1a#.kvtier.v1.PutSessionHashesResponse\x12[\n" +
 	"\x10GetSessionHashes\x12\".kvtier.v1.GetSessionHashesRequest\x1a#.kvtier.v1.GetSessionHashesResponse\x12L\n" +
@@ -4166,7 +4026,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(CopyPurpose)(0),                   // 0: kvtier.v1.CopyPurpose
 	(*ProposeRequest)(nil),             // 1: kvtier.v1.ProposeRequest
@@ -4221,157 +4081,150 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*HintSessionResponse)(nil),        // 50: kvtier.v1.HintSessionResponse
 	(*ReservePackRequest)(nil),         // 51: kvtier.v1.ReservePackRequest
 	(*ReservePackResponse)(nil),        // 52: kvtier.v1.ReservePackResponse
-	(*GetGrantTotalsRequest)(nil),      // 53: kvtier.v1.GetGrantTotalsRequest
-	(*GetGrantTotalsResponse)(nil),     // 54: kvtier.v1.GetGrantTotalsResponse
-	(*PollTraceRequest)(nil),           // 55: kvtier.v1.PollTraceRequest
-	(*PollTraceResponse)(nil),          // 56: kvtier.v1.PollTraceResponse
-	(*TraceCall)(nil),                  // 57: kvtier.v1.TraceCall
-	nil,                                // 58: kvtier.v1.EngineNamespaces.SettingDigestsEntry
-	nil,                                // 59: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	(*durationpb.Duration)(nil),        // 60: google.protobuf.Duration
-	(Tier)(0),                          // 61: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 62: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 63: kvtier.v1.SessionRecord
-	(*LeftBlocks)(nil),                 // 64: kvtier.v1.LeftBlocks
-	(*EngineInstance)(nil),             // 65: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 66: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 67: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 68: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 69: kvtier.v1.NodePurgeStatus
-	(*NamespaceSelector)(nil),          // 70: kvtier.v1.NamespaceSelector
-	(*TraceRequest)(nil),               // 71: kvtier.v1.TraceRequest
-	(*GetSessionRequest)(nil),          // 72: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 73: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 74: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 75: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 76: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 77: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 78: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 79: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 80: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 81: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 82: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 83: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 84: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 85: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 86: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 87: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 88: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 89: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 90: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 91: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 92: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 93: kvtier.v1.ScrubPagesResponse
+	(*PollTraceRequest)(nil),           // 53: kvtier.v1.PollTraceRequest
+	(*PollTraceResponse)(nil),          // 54: kvtier.v1.PollTraceResponse
+	(*TraceCall)(nil),                  // 55: kvtier.v1.TraceCall
+	nil,                                // 56: kvtier.v1.EngineNamespaces.SettingDigestsEntry
+	(*durationpb.Duration)(nil),        // 57: google.protobuf.Duration
+	(Tier)(0),                          // 58: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 59: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 60: kvtier.v1.SessionRecord
+	(*LeftBlocks)(nil),                 // 61: kvtier.v1.LeftBlocks
+	(*EngineInstance)(nil),             // 62: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 63: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 64: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 65: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 66: kvtier.v1.NodePurgeStatus
+	(*NamespaceSelector)(nil),          // 67: kvtier.v1.NamespaceSelector
+	(*TraceRequest)(nil),               // 68: kvtier.v1.TraceRequest
+	(*GetSessionRequest)(nil),          // 69: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 70: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 71: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 72: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 73: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 74: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 75: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 76: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 77: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 78: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 79: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 80: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 81: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 82: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 83: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 84: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 85: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 86: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 87: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 88: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 89: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 90: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	6,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	60, // 1: kvtier.v1.GetHeldBlocksRequest.load_due_in:type_name -> google.protobuf.Duration
-	61, // 2: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	60, // 3: kvtier.v1.GetHeldBlocksResponse.load_wait:type_name -> google.protobuf.Duration
-	61, // 4: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	61, // 5: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	57, // 1: kvtier.v1.GetHeldBlocksRequest.load_due_in:type_name -> google.protobuf.Duration
+	58, // 2: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	57, // 3: kvtier.v1.GetHeldBlocksResponse.load_wait:type_name -> google.protobuf.Duration
+	58, // 4: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	58, // 5: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	0,  // 6: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
-	16, // 7: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
-	14, // 8: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
-	16, // 9: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
-	16, // 10: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	62, // 11: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	63, // 12: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	43, // 13: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	45, // 14: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	44, // 15: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	46, // 16: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	46, // 17: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	64, // 18: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
-	65, // 19: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	40, // 20: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
-	58, // 21: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
-	66, // 22: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	67, // 23: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	61, // 24: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	68, // 25: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	69, // 26: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	60, // 27: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	59, // 28: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	70, // 29: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	60, // 30: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
-	60, // 31: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
-	71, // 32: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
-	1,  // 33: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 34: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	7,  // 35: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	9,  // 36: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	11, // 37: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	13, // 38: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	17, // 39: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	53, // 40: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
-	19, // 41: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	21, // 42: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	23, // 43: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	25, // 44: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	27, // 45: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	72, // 46: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	73, // 47: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	49, // 48: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	74, // 49: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	75, // 50: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	29, // 51: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	30, // 52: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	32, // 53: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	34, // 54: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	76, // 55: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	35, // 56: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	77, // 57: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	78, // 58: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	38, // 59: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	79, // 60: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	55, // 61: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
-	47, // 62: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	51, // 63: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	80, // 64: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	81, // 65: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	36, // 66: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	41, // 67: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 68: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 69: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	8,  // 70: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	10, // 71: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	12, // 72: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	15, // 73: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	18, // 74: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	54, // 75: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
-	20, // 76: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	22, // 77: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	24, // 78: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	26, // 79: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	28, // 80: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	82, // 81: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	83, // 82: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	50, // 83: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	84, // 84: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	85, // 85: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	67, // 86: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	31, // 87: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	33, // 88: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	86, // 89: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	87, // 90: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	88, // 91: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	89, // 92: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	90, // 93: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	39, // 94: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	91, // 95: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	56, // 96: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
-	48, // 97: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	52, // 98: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	92, // 99: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	93, // 100: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	37, // 101: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	42, // 102: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	68, // [68:103] is the sub-list for method output_type
-	33, // [33:68] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	14, // 7: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
+	16, // 8: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
+	16, // 9: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	59, // 10: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	60, // 11: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	43, // 12: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	45, // 13: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	44, // 14: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	46, // 15: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	46, // 16: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	61, // 17: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
+	62, // 18: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	40, // 19: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
+	56, // 20: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
+	63, // 21: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	64, // 22: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	58, // 23: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	65, // 24: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	66, // 25: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	57, // 26: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	67, // 27: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	57, // 28: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
+	57, // 29: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
+	68, // 30: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
+	1,  // 31: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 32: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	7,  // 33: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	9,  // 34: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	11, // 35: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	13, // 36: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	17, // 37: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	19, // 38: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	21, // 39: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	23, // 40: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	25, // 41: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	27, // 42: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	69, // 43: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	70, // 44: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	49, // 45: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	71, // 46: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	72, // 47: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	29, // 48: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	30, // 49: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	32, // 50: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	34, // 51: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	73, // 52: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	35, // 53: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	74, // 54: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	75, // 55: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	38, // 56: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	76, // 57: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	53, // 58: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
+	47, // 59: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	51, // 60: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	77, // 61: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	78, // 62: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	36, // 63: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	41, // 64: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 65: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 66: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	8,  // 67: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	10, // 68: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	12, // 69: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	15, // 70: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	18, // 71: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	20, // 72: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	22, // 73: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	24, // 74: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	26, // 75: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	28, // 76: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	79, // 77: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	80, // 78: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	50, // 79: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	81, // 80: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	82, // 81: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	64, // 82: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	31, // 83: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	33, // 84: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	83, // 85: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	84, // 86: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	85, // 87: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	86, // 88: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	87, // 89: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	39, // 90: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	88, // 91: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	54, // 92: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
+	48, // 93: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	52, // 94: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	89, // 95: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	90, // 96: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	37, // 97: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	42, // 98: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	65, // [65:99] is the sub-list for method output_type
+	31, // [31:65] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -4390,7 +4243,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   59,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -29,7 +29,6 @@ const (
 	PeerService_PullBlocks_FullMethodName          = "/kvtier.v1.PeerService/PullBlocks"
 	PeerService_OfferBlocks_FullMethodName         = "/kvtier.v1.PeerService/OfferBlocks"
 	PeerService_MergeBlockSettings_FullMethodName  = "/kvtier.v1.PeerService/MergeBlockSettings"
-	PeerService_GetGrantTotals_FullMethodName      = "/kvtier.v1.PeerService/GetGrantTotals"
 	PeerService_ProbeBandwidth_FullMethodName      = "/kvtier.v1.PeerService/ProbeBandwidth"
 	PeerService_PutSessionHashes_FullMethodName    = "/kvtier.v1.PeerService/PutSessionHashes"
 	PeerService_GetSessionHashes_FullMethodName    = "/kvtier.v1.PeerService/GetSessionHashes"
@@ -79,10 +78,8 @@ type PeerServiceClient interface {
 	PullBlocks(ctx context.Context, in *PullBlocksRequest, opts ...grpc.CallOption) (*PullBlocksResponse, error)
 	// OfferBlocks asks the receiver to keep blocks that the caller wants to evict.
 	OfferBlocks(ctx context.Context, in *OfferBlocksRequest, opts ...grpc.CallOption) (*OfferBlocksResponse, error)
-	// MergeBlockSettings applies priorities and grants to the receiver's copies of blocks.
+	// MergeBlockSettings applies priorities to the receiver's copies of blocks.
 	MergeBlockSettings(ctx context.Context, in *MergeBlockSettingsRequest, opts ...grpc.CallOption) (*MergeBlockSettingsResponse, error)
-	// GetGrantTotals reports the grants that would break if the receiver were lost.
-	GetGrantTotals(ctx context.Context, in *GetGrantTotalsRequest, opts ...grpc.CallOption) (*GetGrantTotalsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
 	ProbeBandwidth(ctx context.Context, in *ProbeBandwidthRequest, opts ...grpc.CallOption) (*ProbeBandwidthResponse, error)
 	// PutSessionHashes stores a backup of a session's block hashes.
@@ -215,16 +212,6 @@ func (c *peerServiceClient) MergeBlockSettings(ctx context.Context, in *MergeBlo
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(MergeBlockSettingsResponse)
 	err := c.cc.Invoke(ctx, PeerService_MergeBlockSettings_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerServiceClient) GetGrantTotals(ctx context.Context, in *GetGrantTotalsRequest, opts ...grpc.CallOption) (*GetGrantTotalsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(GetGrantTotalsResponse)
-	err := c.cc.Invoke(ctx, PeerService_GetGrantTotals_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -521,10 +508,8 @@ type PeerServiceServer interface {
 	PullBlocks(context.Context, *PullBlocksRequest) (*PullBlocksResponse, error)
 	// OfferBlocks asks the receiver to keep blocks that the caller wants to evict.
 	OfferBlocks(context.Context, *OfferBlocksRequest) (*OfferBlocksResponse, error)
-	// MergeBlockSettings applies priorities and grants to the receiver's copies of blocks.
+	// MergeBlockSettings applies priorities to the receiver's copies of blocks.
 	MergeBlockSettings(context.Context, *MergeBlockSettingsRequest) (*MergeBlockSettingsResponse, error)
-	// GetGrantTotals reports the grants that would break if the receiver were lost.
-	GetGrantTotals(context.Context, *GetGrantTotalsRequest) (*GetGrantTotalsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
 	ProbeBandwidth(context.Context, *ProbeBandwidthRequest) (*ProbeBandwidthResponse, error)
 	// PutSessionHashes stores a backup of a session's block hashes.
@@ -613,9 +598,6 @@ func (UnimplementedPeerServiceServer) OfferBlocks(context.Context, *OfferBlocksR
 }
 func (UnimplementedPeerServiceServer) MergeBlockSettings(context.Context, *MergeBlockSettingsRequest) (*MergeBlockSettingsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MergeBlockSettings not implemented")
-}
-func (UnimplementedPeerServiceServer) GetGrantTotals(context.Context, *GetGrantTotalsRequest) (*GetGrantTotalsResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method GetGrantTotals not implemented")
 }
 func (UnimplementedPeerServiceServer) ProbeBandwidth(context.Context, *ProbeBandwidthRequest) (*ProbeBandwidthResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ProbeBandwidth not implemented")
@@ -841,24 +823,6 @@ func _PeerService_MergeBlockSettings_Handler(srv interface{}, ctx context.Contex
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServiceServer).MergeBlockSettings(ctx, req.(*MergeBlockSettingsRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _PeerService_GetGrantTotals_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(GetGrantTotalsRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServiceServer).GetGrantTotals(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PeerService_GetGrantTotals_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServiceServer).GetGrantTotals(ctx, req.(*GetGrantTotalsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1383,10 +1347,6 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "MergeBlockSettings",
 			Handler:    _PeerService_MergeBlockSettings_Handler,
-		},
-		{
-			MethodName: "GetGrantTotals",
-			Handler:    _PeerService_GetGrantTotals_Handler,
 		},
 		{
 			MethodName: "ProbeBandwidth",

@@ -26,7 +26,6 @@ type modelKey struct{ tenant, model string }
 type trafficSample struct {
 	at     time.Time
 	models map[modelKey]tier.Traffic
-	grants grantAnswers
 }
 
 // trafficHistory holds the samples from the starts of the last two windows.
@@ -58,7 +57,6 @@ func (m *Monitor) Tick(now time.Time) {
 	defer h.mu.Unlock()
 	if now.Sub(h.newer.at) >= findingsWindow {
 		h.older, h.newer = h.newer, m.sampleTraffic(now)
-		h.newer.grants = m.sampleGrantAnswers()
 	}
 }
 
@@ -79,8 +77,6 @@ func (m *Monitor) Warnings(findings []Finding) (warnings []string) {
 		warnings = append(warnings, "the write budget has paced writes in the last hour, so some blocks may "+
 			"not reach a disk; raise nvme-write-budget to store more")
 	}
-	warnings = append(warnings, m.brokenGrants()...)
-	warnings = append(warnings, refusedGrants(m.history.windowStart().grants, m.sampleGrantAnswers())...)
 	warnings = append(warnings, m.Attachments.RefusedLayouts()...)
 	warnings = append(warnings, m.Attachments.PrivateCaches()...)
 	for _, failed := range m.Attachments.FailedAudits() {

@@ -480,32 +480,7 @@ func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvti
 	return &kvtierv1.DropResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-// Grant promises a lifetime to a prompt, or renews or withdraws that promise.
-func (p *pagesService) Grant(ctx context.Context, m *kvtierv1.GrantRequest) (*kvtierv1.GrantResponse, error) {
-	lifetime, err := decodeDuration("lifetime", m.GetLifetime(), 0, tier.MaxLifetime)
-	if err != nil {
-		return nil, err
-	}
-	c, err := p.resolveRetentionTarget(ctx, m)
-	if err != nil {
-		return nil, err
-	}
-	if m.GetRenew() {
-		return &kvtierv1.GrantResponse{}, p.Hierarchy.RenewGrant(c.namespace, c.hashes)
-	}
-	if lifetime == 0 {
-		return &kvtierv1.GrantResponse{}, p.Hierarchy.WithdrawGrant(c.namespace, c.hashes)
-	}
-
-	result, err := p.Hierarchy.Grant(c.namespace, c.hashes, lifetime, tier.SaltHash(m.GetSaltHash()))
-	return &kvtierv1.GrantResponse{
-		Lifetime:     durationpb.New(result.Lifetime),
-		Refusal:      result.Refusal.String(),
-		StoredBlocks: uint32(result.StoredBlocks),
-	}, err
-}
-
-// resolveRetentionTarget returns the blocks that a Retain, Demote, Drop or Grant request refers to.
+// resolveRetentionTarget returns the blocks that a Retain, Demote or Drop request refers to.
 func (p *pagesService) resolveRetentionTarget(ctx context.Context, m chainRequest) (chain, error) {
 	caller := auth.CallerFrom(ctx)
 	if err := p.Attachments.CheckServing(); err != nil {

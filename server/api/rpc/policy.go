@@ -43,7 +43,6 @@ var rules = map[string]rule{
 	"/kvtier.v1.PagesService/Retain":            {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/Demote":            {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/Drop":              {permission: auth.UsePages},
-	"/kvtier.v1.PagesService/Grant":             {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/ReadPages":         {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/WritePages":        {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/RegisterRegion":    {permission: auth.UsePages},

@@ -19,7 +19,7 @@ import (
 // the same one or each other. A node that has applied its release has also stored every change before it.
 //
 // Non-voters take part too, because the leader may be about to promote them, and so that their peers give them
-// no more sessions or grants.
+// no more sessions or blocks.
 
 const (
 	stopPollInterval = 50 * time.Millisecond

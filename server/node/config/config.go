@@ -37,18 +37,17 @@ type Config struct {
 	MetricsListen string `yaml:"metrics-listen"`
 
 	// Tiers. The RAM and HBM budgets include the engines' staging memory.
-	RAMBytes       units.Size    `yaml:"ram"`
-	HBMBytes       units.Size    `yaml:"hbm"`
-	Devices        []string      `yaml:"device"`
-	IndexBytes     units.Size    `yaml:"index-memory"`
-	Policy         string        `yaml:"policy"`
-	FlushAfter     time.Duration `yaml:"flush-after"`
-	MaxAge         time.Duration `yaml:"max-age"`
-	SaltGrantShare float64       `yaml:"salt-grant-share"`
-	StagingBytes   units.Size    `yaml:"staging"`
-	HugePages      bool          `yaml:"huge-pages"`
-	SealMemory     bool          `yaml:"seal-memory"`
-	NUMANodes      []int         `yaml:"numa-node"`
+	RAMBytes     units.Size    `yaml:"ram"`
+	HBMBytes     units.Size    `yaml:"hbm"`
+	Devices      []string      `yaml:"device"`
+	IndexBytes   units.Size    `yaml:"index-memory"`
+	Policy       string        `yaml:"policy"`
+	FlushAfter   time.Duration `yaml:"flush-after"`
+	MaxAge       time.Duration `yaml:"max-age"`
+	StagingBytes units.Size    `yaml:"staging"`
+	HugePages    bool          `yaml:"huge-pages"`
+	SealMemory   bool          `yaml:"seal-memory"`
+	NUMANodes    []int         `yaml:"numa-node"`
 
 	// Disks. Sizes and depths are per disk.
 	NVMeBytes       units.Size `yaml:"nvme"`
@@ -374,7 +373,6 @@ func (c Config) WithDefaults() Config {
 	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, DefaultElectionTimeout)
 	c.PeerTimeout = cmp.Or(c.PeerTimeout, DefaultPeerTimeout)
 	c.MaxSessions = cmp.Or(c.MaxSessions, DefaultMaxSessions)
-	c.SaltGrantShare = cmp.Or(c.SaltGrantShare, tier.DefaultSaltShare)
 	c.LogLevel = cmp.Or(c.LogLevel, "info")
 	c.LogFormat = cmp.Or(c.LogFormat, "text")
 	return c

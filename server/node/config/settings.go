@@ -90,8 +90,6 @@ func (c *Config) Settings() (all []Setting) {
 		"name or ID of the `group` allowed to use the sockets (default: kvtier if it exists, else the process's group)")
 	f.StringVar(&c.AdminSocket, "admin-socket", c.AdminSocket,
 		"`path` of a Unix socket for root and the node's user; if set, a UID grants nothing on any other listener")
-	f.Float64Var(&c.SaltGrantShare, "salt-grant-share", c.SaltGrantShare,
-		"`fraction` of a tenant's space for granted lifetimes that the requests with one cache_salt may hold")
 	f.DurationVar(&c.MaxAge, "max-age", c.MaxAge,
 		"time after its last use at which a block expires and is then erased, unless its tenant sets one; 0 for never")
 	f.BoolVar(&c.NoTenants, "no-tenants", c.NoTenants,

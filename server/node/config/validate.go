@@ -361,9 +361,6 @@ func validateMaxAge(p *problems, name string, age time.Duration) {
 
 func (c *Config) validateTenants(p *problems) {
 	validateMaxAge(p, "max-age", c.MaxAge)
-	if !(c.SaltGrantShare > 0 && c.SaltGrantShare <= 1) { // also rejects NaN
-		p.add("salt-grant-share", "must be above 0 and at most 1, which means no limit")
-	}
 	if len(c.Tenants) > maxTenants {
 		p.add("tenants", "%d tenants, at most %d", len(c.Tenants), maxTenants)
 		return

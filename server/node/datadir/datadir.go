@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"syscall"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
@@ -30,7 +29,6 @@ const (
 	StoreEpochFile  = "store-epoch"       // the cluster's latest epoch in the object store
 	AliasFile       = "aliases.json"      // other names of models
 	EvictionFile    = "eviction.json"     // statistics of the eviction policies
-	GrantFile       = "grants.json"       // totals of the granted lifetimes
 	NVMeDir         = "nvme"              // the default cache disk
 	RaftDir         = "directory"         // Raft replica of the cluster's directory
 	SessionsDir     = "sessions"          // block hashes of sessions
@@ -160,7 +158,7 @@ func isOwnEntry(name string) bool {
 	files := []string{
 		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix,
 		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile, TenantsMarker, StoreEpochFile, AliasFile, EvictionFile,
-		GrantFile, StopMarker,
+		StopMarker,
 	}
 	return slices.Contains(dirs, name) ||
 		slices.ContainsFunc(files, func(file string) bool { return name == file || atomicfile.IsTemp(name, file) })
@@ -177,7 +175,7 @@ func isSocketEntry(path string, e fs.DirEntry) bool {
 	if !e.IsDir() {
 		suffix := filepath.Ext(e.Name())
 		isCompanion := suffix == SocketLockSuffix || suffix == "."+TenantsMarker
-		isRecord := suffix == "."+StoreEpochFile || strings.HasSuffix(e.Name(), "."+GrantFile)
+		isRecord := suffix == "."+StoreEpochFile
 		return e.Type() == fs.ModeSocket || isRecord || (isCompanion && isEmptyFile(e))
 	}
 	inside, err := os.ReadDir(path)

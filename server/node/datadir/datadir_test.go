@@ -222,16 +222,3 @@ func TestFindLockHolder(t *testing.T) {
 		}
 	}
 }
-
-// A node without a data directory keeps this file beside its socket.
-func TestGrantFileOfSocketIsNotForeign(t *testing.T) {
-	path := t.TempDir()
-	if err := os.WriteFile(filepath.Join(path, "kvtier.sock."+GrantFile), []byte("{}"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	d, err := Open(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	d.Close()
-}

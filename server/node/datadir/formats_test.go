@@ -12,7 +12,6 @@ import (
 )
 
 func TestFrozenFormats(t *testing.T) {
-	frozen.Text(t, "grant file", GrantFile)
 	frozen.Text(t, "stop marker", StopMarker)
 	frozen.Text(t, "entries", fmt.Sprint([]string{
 		WriteBudgetFile, TenantsMarker, StoreEpochFile, EvictionFile, NVMeDir, RaftDir, SessionsDir,

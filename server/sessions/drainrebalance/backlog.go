@@ -135,7 +135,7 @@ func (bl *backlog) floorCause(b *unreplicatedBlock) kvtierv1.LeftCause {
 	return 0
 }
 
-// scan calls f with every ordinary or low-value block that has not moved. A peer may have evicted a copy, restarted
+// scan calls f with every block that has not moved. A peer may have evicted a copy, restarted
 // or begun a drain of its own, so scan asks each for those that it has taken. It reports whether the directory lists
 // all of them.
 func (bl *backlog) scan(
@@ -160,7 +160,7 @@ func (bl *backlog) scan(
 			case o.holder != nil:
 				q := query{*o.holder, b.id.Namespace}
 				moved[q] = append(moved[q], *b)
-			case o.inStore || b.Rank == tier.RankGranted:
+			case o.inStore:
 			case b.Rank == tier.RankLow:
 				f(b, outcome{cause: leftLowValue, failures: maxBlockFailures})
 			case b.LastUsed > o.lastUsed: // a use since the offer has made it worth more
@@ -182,7 +182,6 @@ func (bl *backlog) scan(
 				switch b := &blocks[i]; {
 				case held != nil && held[i].Contains(b.parts):
 					allClaimed = allClaimed && b.isClaimed()
-				case b.Rank == tier.RankGranted: // finishGrants confirms it
 				case held == nil:
 					// If the remaining peers have declined hotter blocks, no pass offers this one again. It must then
 					// have their cause, or the loss of one peer would fail the drain in every attempt.

@@ -267,14 +267,13 @@ func TestDrainWithUnreadableDisk(t *testing.T) {
 func TestDrainPrefersTargetsWithDisks(t *testing.T) {
 	testutil.SkipIfShort(t)
 	t.Parallel()
-	const sessionChain, grantedChain, plainChain, blocks = 1, 2, 3, 200
+	const sessionChain, plainChain, blocks = 1, 2, 200
 	for name, test := range map[string]struct {
 		prepare       func(withDisk, diskless *testNode)
 		fitsOnTheDisk bool
 	}{
 		"room on the disk": {func(_, _ *testNode) {}, true},
 		"copies in RAM": {func(_, diskless *testNode) {
-			diskless.put(grantedChain, blocks)
 			diskless.put(plainChain, blocks)
 		}, true},
 		"small disk": {func(withDisk, _ *testNode) { withDisk.restartWithDisk(1 << 20) }, false},
@@ -288,7 +287,6 @@ func TestDrainPrefersTargetsWithDisks(t *testing.T) {
 				diskless.restartWithDisk(0)
 				test.prepare(withDisk, diskless)
 				drained.createSession("a", sessionChain, blocks)
-				drained.putGranted(grantedChain, blocks)
 				drained.put(plainChain, blocks)
 				time.Sleep(20 * time.Second) // wait for write-back
 
@@ -296,8 +294,8 @@ func TestDrainPrefersTargetsWithDisks(t *testing.T) {
 				drained.Crash()
 				reader := diskless
 				if test.fitsOnTheDisk {
-					if owner := diskless.owner("a"); owner != withDisk || len(diskless.Tiers.GrantedBlocks()) > 0 {
-						t.Errorf("the session is on node %d, or the grants are in RAM", owner.Index)
+					if owner := diskless.owner("a"); owner != withDisk {
+						t.Errorf("the session is on node %d", owner.Index)
 					}
 					time.Sleep(time.Second) // for the flush of blocks that the other node has confirmed
 					diskless.Crash()
@@ -305,7 +303,7 @@ func TestDrainPrefersTargetsWithDisks(t *testing.T) {
 					withDisk.Start()
 					reader = withDisk
 				}
-				for _, c := range []int{sessionChain, grantedChain, plainChain} {
+				for _, c := range []int{sessionChain, plainChain} {
 					if got := reader.fetch(c, blocks); got != blocks {
 						t.Errorf("%d of %d blocks of chain %d hit", got, blocks, c)
 					}

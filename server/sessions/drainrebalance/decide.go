@@ -14,8 +14,7 @@ import (
 
 // This file holds the decision logic of a plan, free of I/O. A drain proceeds in rounds: each round
 // migrates sessions, and one that leaves work behind is followed by a new one. Meanwhile the node
-// evacuates, which means that it hands over its grants and offers its other blocks. A rebalance has only
-// migrations.
+// evacuates, which means that it offers its blocks to its peers. A rebalance has only migrations.
 
 // Concurrency limits and timeouts of plan execution.
 const (
@@ -130,17 +129,14 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	isWindingUp := d.evacuate && isAnswering && result.GetRemainingBlocks() == 0 && overdue < windUpTimeout
 	if deadlineMs > 0 && overdue >= 0 && !isEnding && !isWindingUp {
 		cause := joinNotes(d.status, lastFailureReason(p, obs.reason))
-		if result.GetRemainingBlocks() > 0 {
-			cause = cmp.Or(result.GetReason(), cause)
-		}
 		reason := fmt.Sprintf("the deadline has passed (%s); try again with a longer --deadline", cause)
-		if result.GetEnded() && result.GetRemainingBlocks() > 0 {
-			reason = "the deadline has passed; " + cause // which names its own cure
+		if result.GetRemainingBlocks() > 0 {
+			reason = "the deadline has passed; " + result.GetReason() // which names its own cure
 		}
 		return decision{results: d.results, newState: planFailed, reason: reason}
 	}
 
-	// Grants do not wait for the sessions, so the evacuation runs from the start.
+	// The evacuation runs from the start, and waits for the sessions itself, so a stuck one cannot hold it up.
 	d.evacuate = isDrain && p.GetState() == planRunning && d.newState == 0 && !result.GetEnded()
 	return d
 }

@@ -7,7 +7,7 @@
 // on their own nodes, so a new leader can continue from the record alone.
 //
 // A plan pauses while a node that it needs is down, and ends as done, failed or cancelled. A drain
-// is done when its node is safe to stop: its sessions, session backups, grants and Raft vote have
-// moved. Ordinary blocks are only offered, by worth and within a time limit, and the result lists those that
+// is done when its node is safe to stop: its sessions, session backups and Raft vote have
+// moved. Blocks are only offered, by worth and within a time limit, and the result lists those that
 // were left. A drained node keeps serving reads until it is stopped.
 package drainrebalance

@@ -387,23 +387,26 @@ func TestTargetDiesDuringDrain(t *testing.T) {
 	})
 }
 
-// A drain whose grants have not moved by its deadline fails, says why, and loses nothing.
+// A drain whose sessions have not moved by its deadline fails, says why, and loses nothing.
 func TestDeadline(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
 		otherNodes := tc.Running(drained)
 		writeTestChains(drained, otherNodes[0])
-		drained.putGranted(5, 100)
-		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 6000})
+
+		// Each step of a migration now takes a round trip of 100 ms.
+		for _, other := range otherNodes {
+			tc.Net.SetDelay(drained.Index, other.Index, 100*time.Millisecond)
+		}
+		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{DeadlineMs: 50})
 		start := time.Now()
 		p := otherNodes[0].waitForPlanState(id, planFailed)
-		if took := time.Since(start); took > 10*time.Second {
-			t.Errorf("a drain with a deadline of 6 s failed after %v, want at most 10 s", took)
+		if took := time.Since(start); took > 4*time.Second {
+			t.Errorf("a drain with a deadline of 50 ms failed after %v, want at most 4 s", took)
 		}
 
-		if (p.GetRemainingSessions() == 0 && p.GetRemainingBytes() == 0) ||
-			!strings.Contains(p.GetReason(), "(grants were still moving); try again with a longer --deadline") {
+		if p.GetRemainingSessions() == 0 || !strings.Contains(p.GetReason(), "); try again with a longer --deadline") {
 			t.Errorf("got plan %v, want remaining work and the deadline as the reason", p)
 		}
 		if s := otherNodes[0].StateOf(drained.ID); s != nodeDraining {
@@ -818,7 +821,7 @@ func TestDrainCopiesABlockThatAClaimListsByMistake(t *testing.T) {
 	})
 }
 
-// Retention and grants follow blocks to their new node.
+// Priorities follow blocks to their new node.
 func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
@@ -830,11 +833,10 @@ func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 		retention := paging.Retention{Priority: 90, TTL: time.Hour, RefreshOnHit: true}
 		for _, c := range []int{1, 3, 4} {
 			drained.Tiers.Retain(tc.NamespaceID, chain(c, 2), retention, tier.RetainReplace)
-			drained.Tiers.Grant(tc.NamespaceID, chain(c, 1), time.Hour, 0)
 		}
 		hasSettings := func(c int) bool {
 			got, _ := target.Tiers.Settings(tc.NamespaceID, chain(c, 3))
-			return len(got) == 2 && got[0].Retention == retention && got[0].Grant == time.Hour && got[1].Grant == 0
+			return len(got) == 2 && got[0].Retention == retention
 		}
 
 		id, err := target.runner.Apply(t.Context(), []*kvtierv1.PlanStep{{

@@ -24,10 +24,9 @@ const (
 	leftLowValue    = kvtierv1.LeftCause_LEFT_CAUSE_LOW_VALUE
 	leftUnreachable = kvtierv1.LeftCause_LEFT_CAUSE_UNREACHABLE
 	leftNotUploaded = kvtierv1.LeftCause_LEFT_CAUSE_NOT_UPLOADED
-	leftGrant       = kvtierv1.LeftCause_LEFT_CAUSE_GRANT
 )
 
-// causeTexts explains the causes, except leftGrant, which finishGrants does.
+// causeTexts explains the causes.
 var causeTexts = map[kvtierv1.LeftCause]string{
 	leftPeersFull:   "the other nodes hold hotter blocks",
 	leftDeadline:    "the time ran out; to move more, undrain the node and drain it with a longer --deadline",
@@ -73,8 +72,7 @@ func (t tally) add(finder *replicaFinder, b *unreplicatedBlock, cause kvtierv1.L
 
 // failsDrain reports whether a node is not safe to stop while blocks are left for a cause.
 func failsDrain(cause kvtierv1.LeftCause, onlyStoreIsLeft bool) bool {
-	return cause == leftGrant || cause == leftUnreachable || cause == leftNotUploaded ||
-		(cause == leftDeadline && onlyStoreIsLeft)
+	return cause == leftUnreachable || cause == leftNotUploaded || (cause == leftDeadline && onlyStoreIsLeft)
 }
 
 // result returns the fields of an attempt's report that describe what it left.
@@ -98,7 +96,6 @@ func (t tally) result(onlyStoreIsLeft bool) *kvtierv1.EvacuateResponse {
 	})
 
 	// The reason names each cause once. That of a failure has only the causes of the failure.
-	delete(byCause, leftGrant)
 	for _, l := range out.Left {
 		if sum, ok := byCause[l.Cause]; ok && (out.RemainingBlocks == 0 || failsDrain(l.Cause, onlyStoreIsLeft)) {
 			delete(byCause, l.Cause)

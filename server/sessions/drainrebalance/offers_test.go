@@ -1,6 +1,7 @@
 package drainrebalance
 
 import (
+	"context"
 	"slices"
 	"testing"
 	"time"
@@ -9,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 func TestWhenAnOfferedBlockHasMoved(t *testing.T) {
@@ -154,4 +156,13 @@ func TestWhichPeerIsAskedFirst(t *testing.T) {
 			t.Errorf("%s: got %+v, want peer %d with the group's bytes", name, first, test.want)
 		}
 	}
+}
+
+// delayDisk makes the node's disk finish no write for the given time.
+func (m *testNode) delayDisk(d time.Duration) {
+	until := time.Now().Add(d)
+	m.FaultyDisk.SetStore(func(ctx context.Context, _ []storage.Page) error {
+		sleep(ctx, time.Until(until))
+		return ctx.Err()
+	})
 }

@@ -9,20 +9,25 @@ import (
 
 func TestDrainAvoidsAPeerThatIsShuttingDown(t *testing.T) {
 	t.Parallel()
-	withGrants(t, 4, 0, func(t *testing.T, drained *testNode, peers []*testNode) {
-		const sessions = 4
+	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
+		const sessions, blocks = 4, 100
+		drained := tc.Follower()
+		peers := tc.Running(drained)
+		drained.put(1, blocks)
 		for i := range sessions {
 			drained.createSession(fmt.Sprint(i), 10+i, 4)
 		}
 
-		// A peer that has copies is otherwise the first choice for their grants.
+		// A peer that has copies is otherwise the first choice for those blocks.
 		stopping, survivor := peers[0], peers[1]
-		stopping.put(1, grantedBlocks)
+		stopping.put(1, blocks)
 		stopping.Cluster.HandOverVote(t.Context())
 
 		survivor.mustDrain(drained)
-		if got := len(survivor.grants()) + len(peers[2].grants()); got != grantedBlocks {
-			t.Errorf("the nodes that stay have %d grants, want %d", got, grantedBlocks)
+		drained.Crash()
+		stopping.Crash()
+		if got := survivor.fetch(1, blocks); got != blocks {
+			t.Errorf("the nodes that stay have %d blocks, want %d", got, blocks)
 		}
 		for i := range sessions {
 			if owner := survivor.owner(fmt.Sprint(i)); owner == stopping {

@@ -341,9 +341,6 @@ func (w *windowCluster) testGather(priority uint32, mirror bool) {
 }
 
 func (w *windowCluster) testDrain() {
-	if refusal := w.c.grant(1, 24); refusal != tier.NotRefused {
-		w.T.Fatal(refusal)
-	}
 	w.save(w.c, chain(1, 48), 0, 24)
 	w.expectHit(w.c, chain(1, 60), 48)
 	for id := 2; id < 6; id++ {
@@ -357,6 +354,4 @@ func (w *windowCluster) testDrain() {
 		w.expectHit(w.a, chain(id, 36), 36)
 	}
 	w.expectHit(w.b, chain(1, 60), 60)
-	w.addTraffic(80)
-	w.expectHit(w.a, chain(1, 24), 24)
 }

@@ -67,9 +67,9 @@ func newDrain(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var dryRun, statusOnly bool
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
-		Short: "Move sessions, grants and the most valuable blocks off a node",
-		Long: `Prepare a node to stop without losing sessions, grants or the quorum. It is cordoned, and its
-sessions, its grants and its vote move to other nodes. Its other blocks are offered to them,
+		Short: "Move sessions and the most valuable blocks off a node",
+		Long: `Prepare a node to stop without losing sessions or the quorum. It is cordoned, and its
+sessions and its vote move to other nodes. Its blocks are offered to them,
 hottest first, and displace only blocks of less worth. The node is then marked as drained.
 It keeps serving until you stop it, and stays drained, even after a restart, until you run
 kvtier undrain.
@@ -80,7 +80,7 @@ Draining a drained node checks the quorum again, and moves what has arrived sinc
 
 The deadline counts from the start of the drain. The default one only ends the offers, and
 does not apply to the last node's upload. If you set a deadline, the drain also fails when
-sessions or grants remain at that time.
+sessions remain at that time.
 
 The drain continues if this command is interrupted. Use --status to check on it, or run
 drain again to change its limits.`,

@@ -107,37 +107,6 @@ groups:
           summary: "An engine of tenant {{ $labels.tenant }} on {{ $labels.instance }} found mismatches and still uses the cache: see its log for the size of the errors."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditmismatches
 
-      # A counter may also appear with the tokens that a restart has lost.
-      - alert: KvtierGrantsBroken
-        expr: |-
-          increase(kvtier_grant_broken_tokens_total[15m]) > 0
-            or (kvtier_grant_broken_tokens_total > 0 unless kvtier_grant_broken_tokens_total offset 15m)
-        labels: {severity: warning}
-        annotations:
-          summary: "Prompts of tenant {{ $labels.tenant }} on {{ $labels.instance }} were lost before their granted lifetime ended."
-          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsbroken
-
-      - alert: KvtierGrantsRefused
-        expr: |-
-          sum by (job, instance, tenant) (rate(kvtier_grant_requests_total{result!~"granted|draining"}[10m]))
-            > 0.2 * sum by (job, instance, tenant) (rate(kvtier_grant_requests_total{result!="draining"}[10m]))
-            and sum by (job, instance, tenant) (increase(kvtier_grant_requests_total{result!="draining"}[10m])) >= 10
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} refuses over a fifth of the lifetimes that tenant {{ $labels.tenant }} asks for."
-          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsrefused
-
-      - alert: KvtierGrantsUnavailable
-        expr: >-
-          last_over_time(kvtier_grant_held_tokens[30m]) - last_over_time(kvtier_grant_stored_tokens[30m]) > 0
-            unless on (job, instance) kvtier_node_info
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} is gone with {{ $value }} granted tokens of tenant {{ $labels.tenant }}."
-          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsunavailable
-
       # On a decode node, only failures count as requested. A node of 0.4 has no series of transferred tokens.
       - alert: KvtierStoredBlocksMiss
         expr: |-

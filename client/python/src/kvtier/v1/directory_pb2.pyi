@@ -78,7 +78,6 @@ class LeftCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LEFT_CAUSE_LOW_VALUE: _ClassVar[LeftCause]
     LEFT_CAUSE_UNREACHABLE: _ClassVar[LeftCause]
     LEFT_CAUSE_NOT_UPLOADED: _ClassVar[LeftCause]
-    LEFT_CAUSE_GRANT: _ClassVar[LeftCause]
 
 class DirectoryResult(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -136,7 +135,6 @@ LEFT_CAUSE_UNREADABLE: LeftCause
 LEFT_CAUSE_LOW_VALUE: LeftCause
 LEFT_CAUSE_UNREACHABLE: LeftCause
 LEFT_CAUSE_NOT_UPLOADED: LeftCause
-LEFT_CAUSE_GRANT: LeftCause
 DIRECTORY_RESULT_UNSPECIFIED: DirectoryResult
 DIRECTORY_RESULT_OK: DirectoryResult
 DIRECTORY_RESULT_STALE: DirectoryResult

@@ -731,30 +731,6 @@ class DropResponse(_message.Message):
     outcomes: bytes
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
-class GrantRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "lifetime", "salt_hash", "renew")
-    NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
-    LIFETIME_FIELD_NUMBER: _ClassVar[int]
-    SALT_HASH_FIELD_NUMBER: _ClassVar[int]
-    RENEW_FIELD_NUMBER: _ClassVar[int]
-    namespace_id: bytes
-    block_hashes: bytes
-    lifetime: _duration_pb2.Duration
-    salt_hash: int
-    renew: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., lifetime: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., salt_hash: _Optional[int] = ..., renew: bool = ...) -> None: ...
-
-class GrantResponse(_message.Message):
-    __slots__ = ("lifetime", "refusal", "stored_blocks")
-    LIFETIME_FIELD_NUMBER: _ClassVar[int]
-    REFUSAL_FIELD_NUMBER: _ClassVar[int]
-    STORED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    lifetime: _duration_pb2.Duration
-    refusal: str
-    stored_blocks: int
-    def __init__(self, lifetime: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., refusal: _Optional[str] = ..., stored_blocks: _Optional[int] = ...) -> None: ...
-
 class ReadPagesRequest(_message.Message):
     __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "prefill_tokens_per_second", "uncounted", "timeout", "transfer")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]

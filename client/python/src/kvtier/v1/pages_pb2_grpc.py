@@ -105,11 +105,6 @@ class PagesServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.DropRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.DropResponse.FromString,
                 _registered_method=True)
-        self.Grant = channel.unary_unary(
-                '/kvtier.v1.PagesService/Grant',
-                request_serializer=kvtier_dot_v1_dot_pages__pb2.GrantRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_pages__pb2.GrantResponse.FromString,
-                _registered_method=True)
         self.ReadPages = channel.unary_stream(
                 '/kvtier.v1.PagesService/ReadPages',
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.ReadPagesRequest.SerializeToString,
@@ -235,14 +230,6 @@ class PagesServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Grant(self, request, context):
-        """Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
-        be stored yet. The call does no I/O.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def ReadPages(self, request, context):
         """ReadPages streams the bytes of pages to a client that is not co-located.
         """
@@ -338,11 +325,6 @@ def add_PagesServiceServicer_to_server(servicer, server):
                     servicer.Drop,
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.DropRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.DropResponse.SerializeToString,
-            ),
-            'Grant': grpc.unary_unary_rpc_method_handler(
-                    servicer.Grant,
-                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.GrantRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_pages__pb2.GrantResponse.SerializeToString,
             ),
             'ReadPages': grpc.unary_stream_rpc_method_handler(
                     servicer.ReadPages,
@@ -739,33 +721,6 @@ class PagesService(object):
             '/kvtier.v1.PagesService/Drop',
             kvtier_dot_v1_dot_pages__pb2.DropRequest.SerializeToString,
             kvtier_dot_v1_dot_pages__pb2.DropResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Grant(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.PagesService/Grant',
-            kvtier_dot_v1_dot_pages__pb2.GrantRequest.SerializeToString,
-            kvtier_dot_v1_dot_pages__pb2.GrantResponse.FromString,
             options,
             channel_credentials,
             insecure,
