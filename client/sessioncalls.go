@@ -155,18 +155,6 @@ func (c SessionCalls) CloseSession(ctx context.Context, tenant, session string) 
 	return err
 }
 
-// RetainSession changes the retention of a session's current and future blocks.
-func (c SessionCalls) RetainSession(ctx context.Context, tenant, session string, r Retention) error {
-	retention, err := encodeRetention(&r)
-	if err != nil {
-		return fmt.Errorf("retain session: %w", err)
-	}
-
-	_, err = callSessions(ctx, c, "retain session", kvtierv1.SessionsServiceClient.RetainSession,
-		&kvtierv1.RetainSessionRequest{Session: session, Tenant: tenant, Retention: retention})
-	return err
-}
-
 // CancelMigration aborts a session's migration, if one is running.
 func (c SessionCalls) CancelMigration(ctx context.Context, tenant, session string) error {
 	_, err := callSessions(ctx, c, "cancel migration", kvtierv1.SessionsServiceClient.CancelMigration,

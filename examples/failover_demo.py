@@ -1,11 +1,11 @@
-"""Kill an engine and its node in the middle of three replies, and finish them on another server.
+"""Crash an engine in the middle of two replies, and later its node, and finish the replies on another server.
 
     make demo-failover
 
-The demo starts three nodes, nginx, and two CPU vLLM servers that mirror their sessions. After the crash, a chat
-client repeats its request, and two clients that keep token IDs continue theirs. One of those has turned its
-mirror off. The demo exits with an error if a reply changes, if the chat's prompt or the mirrored reply's
-generated blocks miss the cache, or if the client without a mirror hits it.
+The demo starts three nodes, nginx, and two CPU vLLM servers. After the first engine has crashed, a chat client repeats
+its request, and a client that keeps token IDs continues its reply. Both hit the pages that the engine had saved. Then
+the first node crashes too, and a third conversation, whose pages were only there, costs one prefill. The demo exits
+with an error if a reply changes, or if a request hits less or more than that.
 """
 
 from __future__ import annotations
@@ -129,29 +129,24 @@ def sessions_on(engine: Engine, model: str) -> Generator[str, None, None]:
             yield session
 
 
-def wait_for_mirror(owner: Node, session: str, tokens: int) -> None:
-    """Wait until a session has that many tokens, and its backup node has all of their pages."""
-    with kvtier.Client(owner.socket, stall_timeout=30) as client:
+def wait_until_saved(node: Node, session: str, tokens: int) -> None:
+    """Wait until a session has that many tokens. An engine appends a block only after it has saved it."""
+    with kvtier.Client(node.socket, stall_timeout=30) as client:
 
-        def is_mirrored() -> bool:
+        def is_saved() -> bool:
             try:
-                info = session_info(client, session)
+                return session_info(client, session).blocks >= tokens // BLOCK_TOKENS
             except kvtier.NotFoundError:
                 return False
-            return info.blocks >= tokens // BLOCK_TOKENS and info.mirror_lag_blocks == 0
 
-        wait_until(f"the mirror of {session}", is_mirrored)
+        wait_until(f"the blocks of {session}", is_saved)
 
 
-def report(chat: Outcome, mirrored: Outcome, plain: Outcome) -> None:
-    """Print a table, and exit with an error on any problem."""
+def report(rows: list[tuple[str, Outcome, bool]]) -> None:
+    """Print a table, and exit on any problem. A row has a name, an outcome, and whether the hit was as expected."""
     print(f"\n{'client':32} {'tokens sent':>11} {'cached':>7} {'recomputed':>11}  same reply")
     problems: list[str] = []
-    for name, outcome, is_expected in (
-        ("repeats its chat request", chat, chat.sent - chat.cached <= BLOCK_TOKENS),
-        ("continues with token IDs", mirrored, mirrored.cached >= PROMPT_TOKENS + SAVE_LAG_TOKENS),
-        ("continues, without a mirror", plain, plain.cached == 0),
-    ):
+    for name, outcome, is_expected in rows:
         counts = f"{outcome.sent:11} {outcome.cached:7} {outcome.sent - outcome.cached:11}"
         print(f"{name:32} {counts}  {'yes' if outcome.is_same else 'NO'}")
         if not outcome.is_same:
@@ -161,7 +156,7 @@ def report(chat: Outcome, mirrored: Outcome, plain: Outcome) -> None:
 
     if problems:
         sys.exit("\n".join(problems))
-    print(f"\n{mirrored.cached - PROMPT_TOKENS} of the second client's cached tokens were generated before the crash.")
+    print(flush=True)
 
 
 def main() -> None:
@@ -177,7 +172,7 @@ def main() -> None:
             stack.callback(nodes[-1].stop)
             nodes[-1].start()
 
-        engines = [Engine(weights, node, directory / f"{node.name}.log", MAX_TOKENS, mirror=True) for node in nodes[:2]]
+        engines = [Engine(weights, node, directory / f"{node.name}.log", MAX_TOKENS) for node in nodes[:2]]
         for engine in engines:
             stack.callback(engine.stop)
         site = site_config(weights, [node.http for node in nodes], [engine.address for engine in engines])
@@ -188,22 +183,37 @@ def main() -> None:
 
         # The salts keep the clients' blocks apart.
         sessions = sessions_on(engines[0], weights)
-        no_mirror = {"kv_transfer_params": {"kvtier": {"mirror": False}}}
-        mirrored = TokenClient(url, next(sessions), prompt, {"cache_salt": "mirrored"})
-        plain = TokenClient(url, next(sessions), prompt, {"cache_salt": "plain"} | no_mirror)
+        early = TokenClient(url, next(sessions), prompt, {"cache_salt": "early"})
+        late = TokenClient(url, next(sessions), prompt, {"cache_salt": "late"})
         chat = ChatClient(url, next(sessions), question)
 
         print("streaming three replies from the first server", flush=True)
-        stack.callback(mirrored.start(LONG_REPLY_TOKENS).close)
-        wait_for_mirror(nodes[0], mirrored.session, PROMPT_TOKENS + SAVE_LAG_TOKENS)
-        stack.callback(plain.start(SHORT_REPLY_TOKENS).close)
+        stack.callback(early.start(LONG_REPLY_TOKENS).close)
+        wait_until_saved(nodes[0], early.session, PROMPT_TOKENS + SAVE_LAG_TOKENS)
+        stack.callback(late.start(SHORT_REPLY_TOKENS).close)
         stack.callback(chat.start().close)
-        wait_for_mirror(nodes[0], chat.session, PROMPT_TOKENS)
+        wait_until_saved(nodes[0], late.session, PROMPT_TOKENS)
+        wait_until_saved(nodes[0], chat.session, PROMPT_TOKENS)
 
-        print("killing the first server and its node", flush=True)
+        print("killing the first engine; its node keeps all that it has saved", flush=True)
         engines[0].kill()
+        repeated, continued = chat.repeat(), early.resume()
+        report(
+            [
+                ("repeats its chat request", repeated, repeated.sent - repeated.cached <= BLOCK_TOKENS),
+                ("continues with token IDs", continued, continued.cached >= PROMPT_TOKENS + SAVE_LAG_TOKENS),
+            ]
+        )
+
+        print("killing the first node, which has the only copy of the third conversation", flush=True)
         nodes[0].kill()
-        report(chat.repeat(), mirrored.resume(), plain.resume())
+        recomputed, next_turn = late.resume(), late.resume()
+        report(
+            [
+                ("continues with token IDs", recomputed, recomputed.cached == 0),
+                ("sends that request again", next_turn, next_turn.cached >= PROMPT_TOKENS),
+            ]
+        )
 
 
 if __name__ == "__main__":

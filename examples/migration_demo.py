@@ -40,7 +40,7 @@ MAX_TOKENS = 1024
 class Engine:
     """A vLLM server that registers its URL with its node."""
 
-    def __init__(self, weights: str, node: Node, log: Path, max_tokens: int = MAX_TOKENS, mirror: bool = False) -> None:
+    def __init__(self, weights: str, node: Node, log: Path, max_tokens: int = MAX_TOKENS) -> None:
         self.node = node
         self.address = reserve_address()
         self._log = log
@@ -53,7 +53,6 @@ class Engine:
             "kv_connector_extra_config": {
                 "kvtier.endpoint": f"unix://{node.socket}",
                 "kvtier.engine_url": f"http://{self.address}",
-                "kvtier.mirror_sessions": mirror,
                 "kvtier.stall_timeout": 20,  # all processes share this machine's CPUs
                 "kvtier.fetch_timeout": 20,
                 "kvtier.audit": "off",  # an audit recomputes a block on purpose

@@ -150,10 +150,6 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	audit.expectRecord(operator, "session closed by force",
 		func() error { return adminClient.CloseSession(t.Context(), "a", "moved") })
 
-	audit.expectRecord(operator, "session retention changed", func() error {
-		return adminClient.RetainSession(t.Context(), "a", "slow", client.Retention{Priority: 70, TTL: time.Hour})
-	})
-
 	// Plans and snapshots.
 	audit.expectRecord(operator, "rebalance started",
 		func() error { _, err := applyMovePlan(third, "slow", slowRate); return err })

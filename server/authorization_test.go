@@ -103,7 +103,6 @@ var allowedCallers = map[string]roles{
 	"SessionsService.AppendSession":   tenantWriters,
 	"SessionsService.GetSession":      tenantReaders,
 	"SessionsService.ListSessions":    tenantReaders,
-	"SessionsService.RetainSession":   tenantWriters,
 	"SessionsService.CloseSession":    tenantWriters,
 	"SessionsService.MigrateSession":  tenantReaders, // read-only callers get only a dry run
 	"SessionsService.CancelMigration": tenantWriters,
@@ -750,7 +749,7 @@ func (res *tenantResources) describeState(n testNode) string {
 	session := must(kvtierv1.NewSessionsServiceClient(res.conn).GetSession(res.ctx,
 		&kvtierv1.GetSessionRequest{Session: res.fields["session"].(string)})).GetSession()
 	renewed := must(res.callRenew(&kvtierv1.RenewRequest{LeaseIds: []uint64{res.fields["lease_id"].(uint64)}}))
-	out := fmt.Sprintln(session.GetEpoch(), session.GetBlocks(), session.GetRetention(), renewed.GetUnknown())
+	out := fmt.Sprintln(session.GetEpoch(), session.GetBlocks(), session.GetTtl(), renewed.GetUnknown())
 
 	for _, hash := range tenantBlocks {
 		id := paging.BlockID{Namespace: paging.NamespaceID(res.fields["namespace_id"].([]byte)), Hash: hash}

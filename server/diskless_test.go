@@ -206,7 +206,7 @@ func TestDisklessMemberIsDrainedAndRestarted(t *testing.T) {
 	})
 }
 
-// Without a drain, a session keeps its hashes, and its pages only if it is mirrored.
+// Without a drain, a session keeps its hashes but not its pages.
 func TestDisklessMemberIsRestarted(t *testing.T) {
 	testutil.SkipIfShort(t)
 	t.Parallel()
@@ -216,28 +216,17 @@ func TestDisklessMemberIsRestarted(t *testing.T) {
 		awaitHealthy(t, n.a, 2)
 		ns := n.register(t, "m", 4096)
 		peer.register(t, "m", 4096)
-		plain, mirrored := blockHashes(100, 20), blockHashes(200, 20)
+		plain := blockHashes(100, 20)
 		write(t, n.c, ns, plain)
-		write(t, n.c, ns, mirrored)
 
 		session := must(n.c.OpenSession(t.Context(), client.SessionOptions{Name: "plain", Namespace: ns}))
 		appendAll(t, session, plain)
 		session.Close()
-		session = must(n.c.OpenSession(t.Context(),
-			client.SessionOptions{Name: "mirrored", Namespace: ns, Mirror: true}))
-		appendAll(t, session, mirrored)
-		session.Close()
-		testutil.Eventually(t, "the mirror", func() bool {
-			lag := must(n.c.Session(t.Context(), "", "mirrored")).GetSession().MirrorLagBlocks
-			return lag != nil && *lag == 0
-		})
 
 		n.stop(t)
 		n = openMember(t, n.Config)
 		n.register(t, "m", 4096)
 		awaitHealthy(t, peer.a, 2)
-		testutil.Eventually(t, "the mirror hits",
-			func() bool { return fetchPrefix(t, n.c, ns, mirrored, twoParts) == 20 })
 		n.expectHits(t, ns, plain, 0)
 		peer.expectHits(t, ns, plain, 0)
 		testutil.Eventually(t, "the session's hashes", func() bool {

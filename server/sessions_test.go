@@ -47,7 +47,7 @@ func TestSessionLifecycle(t *testing.T) {
 	hashes := blockHashes(0, 300)
 	write(t, engines["first"], ns, hashes[:200])
 	session, err := engines["first"].OpenSession(t.Context(),
-		client.SessionOptions{Name: "s", Namespace: ns, Retention: &client.Retention{Priority: 50}})
+		client.SessionOptions{Name: "s", Namespace: ns, TTL: new(time.Hour)})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -110,15 +110,13 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 		"engine hit":     {func(c *testCache) { c.touch(hashes) }, "reuse"},
 		"write":          {func(c *testCache) { c.putPrefix(hashes) }, "write"},
 		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, "write"},
-		"session":        {func(c *testCache) { _ = c.Adopt(c.nsID, hashes, false) }, "session"},
 		"handover":       {read(tier.FetchRequest{Handover: true, SkipHitStats: true}), "handover"},
 		"priority": {
 			func(c *testCache) { c.retain(hashes, paging.Retention{Priority: 1}, tier.RetainRaise) }, "priority",
 		},
-		"copy":   {read(tier.FetchRequest{Migration: true, Mode: tier.ModeSet}), "copy"},
-		"drain":  {func(c *testCache) { _ = c.Cluster().Keep(c.nsID, hashes) }, "copy"},
-		"flush":  {func(c *testCache) { _, _ = c.Cluster().RequestFlush(c.nsID, hashes) }, "disk"},
-		"mirror": {func(c *testCache) { _, _ = c.MergeSettings(c.nsID, tier.MirrorSettings(hashes)) }, "copy"},
+		"copy":  {read(tier.FetchRequest{Migration: true, Mode: tier.ModeSet}), "copy"},
+		"drain": {func(c *testCache) { _ = c.Cluster().Keep(c.nsID, hashes) }, "copy"},
+		"flush": {func(c *testCache) { _, _ = c.Cluster().RequestFlush(c.nsID, hashes) }, "disk"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
@@ -376,20 +374,17 @@ func TestBorrowedBlocksMakeRoomForSpills(t *testing.T) {
 	})
 }
 
-// A request names its priority or session after its load, when its own writes have replaced the borrowed copies.
+// A request names its priority after its load, when its own writes have replaced the borrowed copies.
 func TestEvictedBorrowedBlocksAreReadAgain(t *testing.T) {
 	hashes, retention := promptHashes(1, 32), paging.Retention{Priority: 10}
 	retain := func(c *testCache) { c.retain(hashes, retention, tier.RetainReplace) }
-	adopt := func(c *testCache) { _ = c.Adopt(c.nsID, hashes, false) }
 	for name, test := range map[string]struct {
 		then                  func(*testCache)
 		wantOwned, wantRanked int
 	}{
-		"priority":            {retain, len(hashes), len(hashes)},
-		"session":             {adopt, len(hashes), 0},
-		"session, a priority": {func(c *testCache) { adopt(c); retain(c) }, len(hashes), len(hashes)},
-		"release":             {func(c *testCache) { c.retain(hashes, retention, tier.RetainRelease) }, 0, 0},
-		"never read":          {func(c *testCache) { _ = c.Adopt(c.nsID, promptHashes(2, 8), false) }, 0, 0},
+		"priority":   {retain, len(hashes), len(hashes)},
+		"release":    {func(c *testCache) { c.retain(hashes, retention, tier.RetainRelease) }, 0, 0},
+		"never read": {func(c *testCache) { c.retain(promptHashes(2, 8), retention, tier.RetainRaise) }, 0, 0},
 	} {
 		withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
 			peer.putPrefix(hashes)
@@ -420,7 +415,7 @@ func TestEvictedBorrowedBlocksAreReadAgain(t *testing.T) {
 	}
 }
 
-// A priority and a hold survive a peer's failure. After a long one, the loss is counted and the next call repairs it.
+// A priority survives a peer's failure. After a long one, the loss is counted and the next call repairs it.
 func TestRefetchFromAFailingPeer(t *testing.T) {
 	hashes, other := promptHashes(1, 32), promptHashes(2, 8)
 	for name, test := range map[string]struct {
@@ -455,16 +450,14 @@ func TestRefetchFromAFailingPeer(t *testing.T) {
 			}
 			relyOn := func(prompt []paging.BlockHash) {
 				cache.retain(prompt, paging.Retention{Priority: 10}, tier.RetainReplace)
-				_ = cache.Adopt(cache.nsID, prompt, true /* mirrored */)
 				synctest.Wait()
 			}
-			version := cache.BorrowVersion()
 			relyOn(hashes)
 			if relyOn(other); cache.countOwned(other) != len(other) {
 				t.Errorf("%s: the failing chain holds up another", name)
 			}
 
-			if time.Sleep(2 * time.Minute); cache.BorrowVersion() != version {
+			if time.Sleep(2 * time.Minute); test.abandoned > 0 {
 				relyOn(hashes)
 			}
 			m, backlog := cache.Metrics(), cache.RefetchBacklog()
@@ -476,7 +469,7 @@ func TestRefetchFromAFailingPeer(t *testing.T) {
 			_, _ = peer.Drop(peer.nsID, hashes)
 			settings, _ := cache.Settings(cache.nsID, hashes)
 			settings = slices.DeleteFunc(settings, func(s tier.BlockSettings) bool {
-				return s.Retention.Priority != 10 || !s.Mirrored
+				return s.Retention.Priority != 10
 			})
 			if got := cache.fetchPrefixLen(hashes); got != len(hashes) || len(settings) != got {
 				t.Errorf("%s: %d blocks are here, and %d have their settings", name, got, len(settings))
@@ -536,8 +529,8 @@ func TestRefetchNeedsNoPrefetchBudget(t *testing.T) {
 	})
 }
 
-// A mirrored session gets back every page that it needs, with the hold that keeps the pool from giving it up.
-func TestRefetchForAMirror(t *testing.T) {
+// A priority brings back every page that a hit needs.
+func TestRefetchIsComplete(t *testing.T) {
 	for name, ns := range map[string]func() *paging.Namespace{
 		"full attention": func() *paging.Namespace { return singlePartNamespace(4096) },
 		"hybrid":         slidingWindowNamespace,
@@ -546,7 +539,7 @@ func TestRefetchForAMirror(t *testing.T) {
 			peer := &fakePeer{testCache: openCache(t, ns(), 16*mib, tier.Config{})}
 			ramBytes := int64(borrowerBlocks * 4096)
 			if name == "hybrid" {
-				ramBytes *= 6 // a hold counts a block with all its parts
+				ramBytes *= 6 // its blocks are larger
 			}
 			cache := openCache(t, ns(), ramBytes, tier.Config{Peers: peer, TrackChanges: true})
 			hashes := promptHashes(1, borrowerBlocks/3)
@@ -557,10 +550,10 @@ func TestRefetchForAMirror(t *testing.T) {
 			}
 
 			read := peer.fetchedPages.Load()
-			_ = cache.Adopt(cache.nsID, hashes, true /* mirrored */)
+			cache.retain(hashes, paging.Retention{Priority: 10}, tier.RetainRaise)
 			time.Sleep(time.Second)
-			if held := cache.HeldBlocks(); held != len(hashes) {
-				t.Errorf("%s: %d of %d blocks are held", name, held, len(hashes))
+			if settings, _ := cache.Settings(cache.nsID, hashes); len(settings) != len(hashes) {
+				t.Errorf("%s: %d of %d blocks have the priority", name, len(settings), len(hashes))
 			}
 			before := peer.fetchedPages.Load()
 			if before != 2*read {

@@ -32,10 +32,6 @@ func (h *Hierarchy) CheckInvariants() {
 			isHandedOver := t.handovers.Has(id)
 			assertf(b.has(inHandover) && !b.has(dropped) && !isHandedOver, "block %d left in an upload hold", id)
 		}
-		for id := range t.mirrorHolds.All() {
-			b := c.index.at(id)
-			assertf(b.has(mirrorHeld) && b.id == id && !b.has(dropped), "block %d left in a mirror's hold", id)
-		}
 		for id := range t.handovers.All() {
 			b := c.index.at(id)
 			assertf(
@@ -346,16 +342,6 @@ func (h *Hierarchy) RefetchBacklog() (count int) {
 	defer h.mu.Unlock()
 	for _, t := range h.namespaces.tenants {
 		count += t.refetches.blocks + len(t.refetches.ready) + len(t.refetches.waiting)
-	}
-	return count
-}
-
-// HeldBlocks returns how many blocks have a mirror's hold.
-func (h *Hierarchy) HeldBlocks() (count int) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for _, t := range h.namespaces.tenants {
-		count += t.mirrorHolds.Len()
 	}
 	return count
 }

@@ -95,7 +95,7 @@ func TestRetainModes(t *testing.T) {
 // lowerChain calls LowerChain, which must succeed.
 func (cache *testCache) lowerChain(hashes []paging.BlockHash) int {
 	cache.t.Helper()
-	lowered, err := cache.LowerChain(cache.nsID, hashes, 0)
+	lowered, err := cache.LowerChain(cache.nsID, hashes)
 	if err != nil {
 		cache.t.Fatal(err)
 	}

@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// This file adds borrowing, mirrors and a failing peer to the model of model_test.go.
+// This file adds borrowing and a failing peer to the model of model_test.go.
 
 // openPeer starts a peer that has all chains but one.
 func (m *modelTest) openPeer(t *testing.T, ns *paging.Namespace) {
@@ -36,24 +36,18 @@ func (m *modelTest) openPeer(t *testing.T, ns *paging.Namespace) {
 
 // peerStep performs one random operation of a cluster's member.
 func (m *modelTest) peerStep() {
-	hashes, first := m.randomRange()
+	hashes, _ := m.randomRange()
 	var err error
-	switch m.rng.IntN(11) {
+	switch m.rng.IntN(7) {
 	case 0:
 		m.peerFailsEvery.Store([]int64{0, 0, 1, 7}[m.rng.IntN(4)])
 		m.peer.fromStore.Store(m.rng.IntN(5) == 0)
 	case 1, 2:
-		err = m.Adopt(m.nsID, hashes, m.rng.IntN(2) == 0)
-	case 3, 4:
-		err = m.HoldMirrored(m.nsID, hashes, m.rng.IntN(2) == 0)
-	case 5:
-		err = m.EndMirror(m.nsID, hashes)
-	case 6:
+		_, err = m.Retain(m.nsID, hashes, paging.Retention{Priority: 1, TTL: time.Minute}, tier.RetainRaise)
+	case 3:
 		m.offerToPeers()
-	case 7:
+	case 4:
 		m.readAsPeer(hashes)
-	case 8:
-		m.Gather(m.nsID, first, hashes, m.rng.IntN(2) == 0)
 	default:
 		m.randomFetch()
 	}
@@ -62,11 +56,11 @@ func (m *modelTest) peerStep() {
 	}
 }
 
-// checkPeerWorkEnds checks that all refetches and holds end, whether or not the peer recovers.
+// checkPeerWorkEnds checks that all refetches end, whether or not the peer recovers.
 func (m *modelTest) checkPeerWorkEnds() {
-	for minutes := 0; m.RefetchBacklog()+m.HeldBlocks() > 0; minutes++ {
+	for minutes := 0; m.RefetchBacklog() > 0; minutes++ {
 		if minutes == 600 {
-			m.t.Fatalf("%d holds and a refetch backlog of %d are left", m.HeldBlocks(), m.RefetchBacklog())
+			m.t.Fatalf("a refetch backlog of %d is left", m.RefetchBacklog())
 		}
 		time.Sleep(time.Minute)
 		m.Tick()

@@ -279,7 +279,7 @@ func (m *modelTest) randomMark() {
 
 // randomLowering ends the session of a random chain.
 func (m *modelTest) randomLowering() {
-	_, err := m.LowerChain(m.nsID, promptHashes(m.rng.IntN(chainCount), chainLen), uint8(m.rng.IntN(101)))
+	_, err := m.LowerChain(m.nsID, promptHashes(m.rng.IntN(chainCount), chainLen))
 	m.must(err)
 }
 

@@ -233,12 +233,6 @@ func (n *scriptedNode) execute(c *scriptCommand) {
 	case "restart-engine":
 		n.RemoveEngine(n.engines["first"])
 		n.engines["gone"], n.engines["first"] = n.engines["first"], n.AddEngine()
-	case "adopt":
-		err = n.Adopt(n.nsID, blocks, false /* mirrored */)
-	case "mirror":
-		n.holdMirrored(blocks, true /* displace */)
-	case "end-mirror":
-		err = n.EndMirror(n.nsID, blocks)
 	case "end-session":
 		n.lowerChain(blocks)
 	case "uploaded":

@@ -386,14 +386,6 @@ func TestPromisedBlockInheritsFromTheOffer(t *testing.T) {
 		},
 		"a maximum age": {change: func(c *testCache, _ *tier.Offer) { c.setOwnQuota(tier.Quota{MaxAge: time.Hour}) }, idleSeconds: 100},
 		"a priority":    {change: func(_ *testCache, o *tier.Offer) { o.Blocks[0].Settings.Retention.Priority = 7 }, priority: 7},
-		"both copies of a mirror": {
-			change: func(c *testCache, o *tier.Offer) {
-				o.Blocks[0].Settings = tier.BlockSettings{Hash: o.Blocks[0].Hash, Mirrored: true}
-				_, err := c.MergeSettings(c.nsID, []tier.BlockSettings{o.Blocks[0].Settings})
-				c.noError(err)
-			},
-			isDeclined: true, idleSeconds: 100,
-		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			cache := openCache(t, singlePartNamespace(4096), mib, tier.Config{})

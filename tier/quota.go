@@ -113,7 +113,7 @@ func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 		}
 	}
 
-	// The last level decides where an engine's mark and a mirror's hold apply.
+	// The last level decides where an engine's mark applies.
 	if c := h.catalog; hasNewLastLevel {
 		h.eachBlockLocked(func(b *block) {
 			if !c.acceptsMarks(c.index.namespaceOf(b).tenant) {

@@ -40,11 +40,8 @@ func TestUploadsFollowChanges(t *testing.T) {
 			t.Errorf("policy %d: took blocks of %v, want %v", policy, got, want)
 		}
 
-		// Neither a renewed priority nor a mirror is a reason for an upload.
+		// A renewed priority is no reason for an upload.
 		cache.retain(promptHashes(retained, 2), keep, tier.RetainReplace)
-		if _, err := cache.MergeSettings(cache.nsID, tier.MirrorSettings(promptHashes(written, 2))); err != nil {
-			t.Fatal(err)
-		}
 		if got := cache.Uploads().UploadBacklog(); got.Blocks != 0 || len(got.Tenants) != 0 {
 			t.Errorf("policy %d: an idle cache has the backlog %+v", policy, got)
 		}

@@ -152,23 +152,18 @@ func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 // A bypassed disk has no room, but it is not full, and its pages are still read.
 func TestBypassedDiskKeepsItsBlocks(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
-		mirrored, plain := promptHashes(1, 8), promptHashes(2, 2)
-		cache.putAndDemote(mirrored)
+		plain := promptHashes(2, 2)
 		cache.putAndDemote(plain)
-		cache.holdMirrored(mirrored, true /* displace */)
 
 		disk.SetStore(func(context.Context, []storage.Page) error { return paging.ErrUnavailable })
 		disk.SetUsage(func(u storage.Usage) storage.Usage { u.State = storage.Bypass; return u })
 		cache.put(promptHashes(3, 1), 0, allParts, tier.CommitOptions{Durable: true}) // finds the fault
 		time.Sleep(30 * time.Second)
 		cache.Tick()
-		if held := cache.heldPrefix(mirrored); held != len(mirrored) {
-			t.Errorf("%d of %d mirrored blocks are still held", held, len(mirrored))
-		}
 
 		admitted, _, err := cache.Cluster().AdmitDrain(cache.drainOfferOf(2, 0, 0))
 		cache.noError(err)
-		if isKept := cache.isOnDisk(mirrored) && cache.isOnDisk(plain); admitted != 0 || !isKept {
+		if isKept := cache.isOnDisk(plain); admitted != 0 || !isKept {
 			t.Errorf("admitted %d blocks of a drain, want 0; the stored ones were kept: %v", admitted, isKept)
 		}
 	})

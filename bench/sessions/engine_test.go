@@ -138,7 +138,7 @@ func (e *engine) loadWindow(hashes []paging.BlockHash, first int) (loaded int, _
 	return pinned.UsableBlocks, nil
 }
 
-// updateSession opens a request's session, which has no priority and no mirror, and appends the prompt once it is
+// updateSession opens a request's session, and appends the prompt once it is
 // saved. After a failure, the session's next request appends those blocks too.
 func (e *engine) updateSession(name string, hashes []paging.BlockHash, saved <-chan struct{}) error {
 	ctx, cancel := context.WithTimeout(e.ctx, sessionTimeout)
@@ -150,7 +150,7 @@ func (e *engine) updateSession(name string, hashes []paging.BlockHash, saved <-c
 		Tenant:      tenant,
 		NamespaceId: e.server.fleet.NamespaceID[:],
 		BlockHashes: packed,
-		Retention:   &kvtierv1.Retention{Ttl: durationpb.New(sessionTTL), RefreshOnHit: true},
+		Ttl:         durationpb.New(sessionTTL),
 		Elsewhere:   kvtierv1.Elsewhere_ELSEWHERE_MIGRATE,
 		Requester:   dirstate.EnginePrefix + tenant,
 	}

@@ -155,7 +155,7 @@ func cannedSession() *kvtierv1.SessionInfo {
 		BackupName:   "gpu-9",
 		Blocks:       62_500,
 		Tokens:       1_000_000,
-		Retention:    &kvtierv1.Retention{Priority: 50, Ttl: durationpb.New(time.Hour)},
+		Ttl:          durationpb.New(time.Hour),
 		Idle:         durationpb.New(1500 * time.Millisecond),
 		Opened:       timestamppb.New(fixedTime),
 		Migrations:   2,

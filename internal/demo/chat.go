@@ -198,8 +198,7 @@ func (l *chatLoad) playTurn(ctx context.Context, c *conversation) error {
 
 // openSession opens a conversation's session on its owner, following it if it has migrated.
 func (l *chatLoad) openSession(ctx context.Context, c *conversation) (*client.Session, error) {
-	retention := &client.Retention{TTL: sessionTTL, RefreshOnHit: true}
-	options := client.SessionOptions{Name: c.session, Namespace: l.namespace, Retention: retention}
+	options := client.SessionOptions{Name: c.session, Namespace: l.namespace, TTL: new(sessionTTL)}
 	session, err := l.engines[c.node].OpenSession(ctx, options)
 	if !errors.Is(err, paging.ErrMoved) {
 		return session, err

@@ -32,7 +32,7 @@ func abandonSession(ctx context.Context, engine *client.Client, ns paging.Namesp
 	s, err := engine.OpenSession(ctx, client.SessionOptions{
 		Name:      fmt.Sprintf("chat-%06d", i),
 		Namespace: ns,
-		Retention: &client.Retention{TTL: time.Hour, RefreshOnHit: true},
+		TTL:       new(time.Hour),
 	})
 	if err != nil {
 		return err

@@ -67,7 +67,7 @@ func (s *scope) page(hash paging.BlockHash, part int, purges int64) []byte {
 	return page
 }
 
-// tenantLoad is the traffic of two tenants with priorities and mirrored sessions. One node gets most of
+// tenantLoad is the traffic of two tenants with priorities and sessions. One node gets most of
 // it, and so spills. Calls may fail, but what they return must satisfy these invariants:
 //
 //   - Every page is the one that was asked for, and was not written before a finished purge.
@@ -292,7 +292,7 @@ func (l *tenantLoad) probe(ctx context.Context, e *soakEngine, foreign []paging.
 	return err
 }
 
-// appendBlock appends a unique block to the scope's mirrored session, for which all nodes compete.
+// appendBlock appends a unique block to the scope's session, for which all nodes compete.
 func (l *tenantLoad) appendBlock(ctx context.Context, random *rand.Rand, e *soakEngine) (err error) {
 	// A purge deletes sessions, so a name is checked only until the next one begins.
 	const maxBlocks = 60
@@ -305,7 +305,7 @@ func (l *tenantLoad) appendBlock(ctx context.Context, random *rand.Rand, e *soak
 	}
 	if e.session == nil {
 		e.session, err = e.client.OpenSession(ctx,
-			client.SessionOptions{Name: name, Namespace: e.namespace, Mirror: true, MigrateHere: random.IntN(3) == 0})
+			client.SessionOptions{Name: name, Namespace: e.namespace, MigrateHere: random.IntN(3) == 0})
 		if err != nil {
 			return err
 		}

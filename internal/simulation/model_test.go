@@ -138,13 +138,10 @@ func (m *model) nextPrompt() *prompt {
 
 // session is the engine's record of a session. It never gives the cluster its own copy of the hashes.
 type session struct {
-	prompt     *prompt // its length is what the cluster has acknowledged
-	name       string
-	isMirrored bool // the engine asks for that when it opens the session; likewise for priority
-	priority   int
-	follows    bool // its requests reach any node, and ask the session to follow them
-	isBusy     bool // an engine is appending
-	created    time.Time
+	prompt  *prompt // its length is what the cluster has acknowledged
+	name    string
+	follows bool // its requests reach any node, and ask the session to follow them
+	isBusy  bool // an engine is appending
 
 	// As of the last acknowledged append.
 	appended time.Time
@@ -155,8 +152,6 @@ type session struct {
 	owners map[*machine]bool
 	// copies is from the latest record that has all acknowledged hashes; nil until a replica shows one.
 	copies *hashCopies
-	// metPurge says that it has grown during a purge. The backup's old pages may then have counted as a copy.
-	metPurge bool
 }
 
 // hashCopies is what one version of a session's record says about its hashes.
@@ -170,8 +165,7 @@ func (c hashCopies) String() string { return fmt.Sprint("owner ", c.owner, " and
 func newSession(ns *namespace) *session {
 	q := ns.newPrompt(0)
 	return &session{
-		prompt: q, name: fmt.Sprintf("s%x-%d", ns.id[:2], q.number), isMirrored: oneIn(3), created: time.Now(),
-		owners: map[*machine]bool{},
+		prompt: q, name: fmt.Sprintf("s%x-%d", ns.id[:2], q.number), owners: map[*machine]bool{},
 	}
 }
 

@@ -269,11 +269,10 @@ func (m *Manager) Instances(tenant string) (out []*kvtierv1.EngineInstance) {
 	return out
 }
 
-// Namespaces returns the IDs of the namespaces of a tenant's engines, or with privateOnly, of those that
-// have private hashes.
-func (m *Manager) Namespaces(tenant string, privateOnly bool) (ids [][]byte) {
+// PrivateNamespaces returns the IDs of the namespaces of a tenant's engines that have private hashes.
+func (m *Manager) PrivateNamespaces(tenant string) (ids [][]byte) {
 	for _, a := range m.attachments.all() {
-		if a.caller.Tenant == tenant && a.Err() == nil && (!privateOnly || a.privateReason.Load() != nil) {
+		if a.caller.Tenant == tenant && a.Err() == nil && a.privateReason.Load() != nil {
 			ids = append(ids, a.recentNamespaces()...)
 		}
 	}

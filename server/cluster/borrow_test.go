@@ -43,7 +43,6 @@ func TestCopiesAdoptBorrowedBlocks(t *testing.T) {
 		for id, purpose := range []kvtierv1.CopyPurpose{
 			kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
 			kvtierv1.CopyPurpose_COPY_PURPOSE_DRAIN,
-			kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR,
 			kvtierv1.CopyPurpose_COPY_PURPOSE_UNSPECIFIED, // the source only asks what is missing
 		} {
 			writePrompts(id, id+1, source)

@@ -55,7 +55,7 @@ func TestCopiesKeepTheirAge(t *testing.T) {
 		if err := errors.Join(err,
 			from.copyPrompt(1, to, kvtierv1.CopyPurpose_COPY_PURPOSE_DRAIN),
 			from.copyPrompt(2, to, kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION),
-			from.copyPrompt(3, to, kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR),
+			from.copyPrompt(3, to, kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION),
 		); err != nil {
 			t.Fatal(err)
 		}

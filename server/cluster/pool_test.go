@@ -131,25 +131,6 @@ func TestBlocksSpillWithTheirPriority(t *testing.T) {
 	})
 }
 
-// Both holders of mirrored blocks fill up. Each block still ends up on two nodes.
-func TestMirroredBlocksKeepTwoHolders(t *testing.T) {
-	testutil.SkipIfShort(t)
-	withEachLastTier(t, 4, func(t *testing.T, tc *testCluster) {
-		writeWithSettings(0, 48, tier.MirrorSettings(chain(0, 0, 1))[0], tc.Nodes[0], tc.Nodes[1])
-		holders := map[paging.BlockHash]int{}
-		for _, node := range tc.Nodes {
-			node.Tiers.ScanBlocks(func(b tier.BlockState) { holders[b.ID.Hash]++ })
-		}
-		for id := range 48 {
-			for i, hash := range chain(id, 0, promptBlocks) {
-				if holders[hash] < 2 {
-					t.Fatalf("block %d of prompt %d has %d holders", i, id, holders[hash])
-				}
-			}
-		}
-	})
-}
-
 func TestSpillingIsRefused(t *testing.T) {
 	drain := func(node *testNode) {
 		command := &kvtierv1.SetNodeState{

@@ -144,7 +144,6 @@ func TestPurposeDecidesRank(t *testing.T) {
 			err  error
 		}{
 			kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION:   {rank: tier.RankHandover},
-			kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR:      {rank: 1},
 			kvtierv1.CopyPurpose_COPY_PURPOSE_DRAIN:       {rank: 0},
 			kvtierv1.CopyPurpose_COPY_PURPOSE_SPILL:       {err: paging.ErrInvalid}, // needs an offer
 			kvtierv1.CopyPurpose_COPY_PURPOSE_UNSPECIFIED: {err: paging.ErrInvalid},

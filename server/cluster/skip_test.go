@@ -101,6 +101,12 @@ func TestHolderLearnsOfUses(t *testing.T) {
 	})
 }
 
+// retain gives the prompt a priority on the saver.
+func (p *heldPrompt) retain() {
+	_, err := p.saver.Tiers.Retain(p.NamespaceID, p.req.Hashes, paging.Retention{Priority: 50}, tier.RetainRaise)
+	p.check(err)
+}
+
 // Some adapters name only a batch's parent, and not its position.
 func TestSkippedBatchesFormOneChain(t *testing.T) {
 	t.Parallel()
@@ -108,7 +114,7 @@ func TestSkippedBatchesFormOneChain(t *testing.T) {
 		head, tail := p.req.Hashes[:8], p.req.Hashes[8:]
 		p.saver.Save(tier.ReserveRequest{Hashes: head}, clustertest.Page)
 		p.saver.Save(tier.ReserveRequest{Hashes: tail, Parent: head[7]}, clustertest.Page)
-		p.check(p.saver.Tiers.Adopt(p.NamespaceID, p.req.Hashes, false))
+		p.retain()
 		p.Eventually(time.Second, "a local copy", func() bool { return p.stored() == promptBlocks })
 	})
 }
@@ -149,31 +155,23 @@ func TestSaveStoresDespiteAClaim(t *testing.T) {
 
 func TestPromiseAfterASkippedSave(t *testing.T) {
 	t.Parallel()
-	for name, rely := range map[string]func(p *heldPrompt){
-		"session": func(p *heldPrompt) { p.check(p.saver.Tiers.Adopt(p.NamespaceID, p.req.Hashes, false)) },
-		"priority": func(p *heldPrompt) {
-			_, err := p.saver.Tiers.Retain(p.NamespaceID, p.req.Hashes, paging.Retention{Priority: 50}, tier.RetainRaise)
-			p.check(err)
-		},
-	} {
-		t.Run(name+" fetches", func(t *testing.T) {
-			withHeldPrompt(t, withDisks, func(p *heldPrompt) {
-				p.save()
-				rely(p)
-				p.Eventually(time.Second, "a local copy", func() bool { return p.stored() == promptBlocks })
+	t.Run("priority fetches", func(t *testing.T) {
+		withHeldPrompt(t, withDisks, func(p *heldPrompt) {
+			p.save()
+			p.retain()
+			p.Eventually(time.Second, "a local copy", func() bool { return p.stored() == promptBlocks })
+		})
+	})
+	t.Run("priority reports a dead holder", func(t *testing.T) {
+		withHeldPrompt(t, withDisks, func(p *heldPrompt) {
+			p.save()
+			p.holder.Crash()
+			p.retain()
+			p.Eventually(3*time.Minute, "the loss to be counted", func() bool {
+				return p.saver.Tiers.Metrics().AbandonedRefetches == 1
 			})
 		})
-		t.Run(name+" reports a dead holder", func(t *testing.T) {
-			withHeldPrompt(t, withDisks, func(p *heldPrompt) {
-				p.save()
-				p.holder.Crash()
-				rely(p)
-				p.Eventually(3*time.Minute, "the loss to be counted", func() bool {
-					return p.saver.Tiers.Metrics().AbandonedRefetches == 1
-				})
-			})
-		})
-	}
+	})
 }
 
 // Two full nodes hold pieces of conversations, and one gets twice the other's writes. That is within the usual margin

@@ -161,7 +161,7 @@ func TestTableIsWithheldWhileAnotherTenantHasItsTag(t *testing.T) {
 	})
 }
 
-func TestSpillsAndMirrorsDoNotSuspendTheTable(t *testing.T) {
+func TestSpillsDoNotSuspendTheTable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tc := startCluster(t, 2, func(cfg *cluster.Config) {
 			cfg.SpillBandwidth = 1 << 30
@@ -172,16 +172,9 @@ func TestSpillsAndMirrorsDoNotSuspendTheTable(t *testing.T) {
 		})
 		source, target, hashes := tc.Nodes[0], tc.Nodes[1], clustertest.Chain(1, 0, 2)
 		source.Write(hashes, 0, clustertest.Page)
+		target.Write(hashes[:1], 0, clustertest.Page)
 
-		mirrored := []cluster.Block{{Namespace: tc.Namespace, Hash: hashes[0], Parts: paging.PartsOf(0)}}
-		err := source.Cluster.Copy(t.Context(), mirrored, cluster.CopyOptions{
-			To: target.ID, Purpose: kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR, Tier: paging.TierRAM,
-			OnBatch: func(int, int64, []paging.Reason) error { return nil },
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
-		_, err = source.Cluster.Peer(target.ID).OfferBlocks(t.Context(), &kvtierv1.OfferBlocksRequest{
+		_, err := source.Cluster.Peer(target.ID).OfferBlocks(t.Context(), &kvtierv1.OfferBlocksRequest{
 			Namespace: paging.EncodeNamespace(tc.Namespace), Parts: paging.PartsOf(0).Words(), Spill: true,
 			Blocks: []*kvtierv1.OfferedBlock{{BlockHash: hashes[1][:], ParentHash: hashes[0][:], Position: 1}},
 		})

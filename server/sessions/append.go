@@ -102,14 +102,11 @@ func (s *Service) Append(
 		// The record names the backup only if that node has received the whole chain.
 		state.stageAppend(completeBackupID(state))
 		if err := s.hashes.commitPendingLocked(ctx, fullName, state); err != nil {
-			// The append may still commit, so the next open must give the whole chain the session's priority again.
-			state.gatheredPriority.Store(0)
 			return nil, err
 		}
 
 		s.appends.Add(1)
 		s.appendedBlocks.Add(int64(len(added)))
-		s.retainAppendedLocked(rec, state, added)
 		s.supersedeFlushes(rec, state.chain)
 	} else if len(hashes) > 0 {
 		// An append that only repeats known hashes still goes through the log, because another node
@@ -120,17 +117,19 @@ func (s *Service) Append(
 		}
 	}
 
-	// The engine may have read the earlier blocks from a peer for this request. Most appends follow no such
-	// read, and must not pay for a walk over the whole chain.
-	if version := s.tier.BorrowVersion(); !isPlain(rec) && version != state.adoptedAt {
-		if earlier, err := state.chain.Hashes(0, oldLen); err == nil {
-			s.adoptBlocks(rec, earlier)
-			state.adoptedAt = version
-		}
-	}
-
 	end := state.chain.End()
 	return &kvtierv1.AppendSessionResponse{Blocks: end.Blocks, Tokens: end.Tokens, Epoch: state.epoch}, nil
+}
+
+// supersedeFlushes lets the tiers evict the window pages or states that an append to chain has made useless.
+func (e *env) supersedeFlushes(rec *dirstate.Session, chain *paging.SessionChain) {
+	length := chain.End().Blocks
+	for _, ns := range e.familyIDs(rec) {
+		e.tier.RecordFlush(ns, int(length), func(first int) []paging.BlockHash {
+			hashes, _ := chain.Hashes(uint64(first), length) // fails only beyond the chain's end
+			return hashes
+		})
+	}
 }
 
 // checkBlockQuota returns paging.ErrOverQuota if a session cannot grow by more blocks. The tenant's

@@ -16,7 +16,7 @@ func TestLeaderWithAWrongClock(t *testing.T) {
 	withCluster(t, 3, skewClock, func(t *testing.T, tc *testCluster) {
 		owner, skewed := tc.Nodes[2], tc.Nodes[1]
 		owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
-			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(time.Hour)}
+			r.Ttl = durationpb.New(time.Hour)
 		})
 
 		owner.writeAndAppend("s", chainA, 0, 10)
@@ -34,23 +34,6 @@ func TestLeaderWithAWrongClock(t *testing.T) {
 		}
 		if idle := owner.getSession("s").GetIdle().AsDuration(); idle > time.Minute+time.Minute/4 {
 			t.Errorf("idle time is %v, want at most 75 s despite the leader's clock", idle)
-		}
-	})
-}
-
-// The directory's clock keeps its distance from the wall clock for hours after a step.
-func TestMirrorsIgnoreTheWallClock(t *testing.T) {
-	t.Parallel()
-	behind := func(tc *testCluster) { tc.ClockSkew = map[int]time.Duration{0: -time.Hour, 1: -time.Hour} }
-	withCluster(t, 2, behind, func(t *testing.T, tc *testCluster) {
-		owner := tc.Nodes[0]
-		owner.mustOpen("s", withMirror)
-		owner.writeAndAppend("s", chainA, 0, 16)
-		backup := owner.awaitMirror(16)
-
-		time.Sleep(2 * holdRenewalInterval)
-		if got := backup.protectedBlocks(); got != 16 {
-			t.Errorf("the backup holds %d blocks, want 16", got)
 		}
 	})
 }

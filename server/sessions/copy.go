@@ -15,6 +15,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // This file finds the blocks that a migration's target lacks, and copies them.
@@ -66,10 +67,8 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 		case errors.Is(err, errUnreadable):
 			event.Failure = migrate.Unreadable
 		case event.Failure == migrate.NoSpace && m.isForDrain(&mg.opts):
-			// A session needs no room. Query again, as after a lost page, and leave the pages behind.
-			mg.mu.Lock()
-			mg.targetIsFull = true
-			mg.mu.Unlock()
+			// A drain has begun during the copy, and a session needs no room. Query again, as after a lost page. That
+			// query leaves the pages behind.
 			event.Failure = migrate.Unreadable
 		case mg.opts.tier == paging.TierHBM && event.Failure == migrate.Incompatible:
 			// The target accepted the layout during the query, so the tier must be the problem.
@@ -165,12 +164,11 @@ type missingBlocks struct {
 	unavailable []int
 }
 
-// findMissing asks a node which blocks of a session's chain it needs, from position first on. With
-// skipUnreadable, local pages that cannot be read count as absent.
+// findMissing asks a node which blocks of a session's chain it needs. With skipUnreadable, local pages that
+// cannot be read count as absent.
 func (m *migrator) findMissing(
 	ctx context.Context,
 	rec *dirstate.Session,
-	first int,
 	hashes []paging.BlockHash,
 	to ids.NodeID,
 	skipUnreadable bool,
@@ -179,12 +177,12 @@ func (m *migrator) findMissing(
 	if err != nil {
 		return missing, err
 	}
-	if missing, err = m.findMissingIn(ctx, family[0], first, hashes, to, skipUnreadable); err != nil {
+	if missing, err = m.findMissingIn(ctx, family[0], hashes, to, skipUnreadable); err != nil {
 		return missing, err
 	}
 
 	for _, sibling := range family[1:] {
-		other, err := m.findMissingIn(ctx, sibling, first, hashes, to, skipUnreadable)
+		other, err := m.findMissingIn(ctx, sibling, hashes, to, skipUnreadable)
 		if err != nil {
 			return missing, err
 		}
@@ -229,7 +227,6 @@ func (missing *missingBlocks) merge(sibling *missingBlocks) {
 func (m *migrator) findMissingIn(
 	ctx context.Context,
 	ns *paging.Namespace,
-	first int,
 	hashes []paging.BlockHash,
 	to ids.NodeID,
 	skipUnreadable bool,
@@ -243,8 +240,7 @@ func (m *migrator) findMissingIn(
 	// lacks.
 	all := ns.Layout.AllParts()
 	trailing := ns.Layout.TrailingParts()
-	end := first + len(hashes)
-	usableEnd := end - end%ns.Layout.PrefixStep() // where the longest hit ends, and so its window
+	usableEnd := len(hashes) - len(hashes)%ns.Layout.PrefixStep() // where the longest hit ends, and so its window
 	localParts := make([]paging.PartSet, len(hashes))
 	lookup := m.tier.StoredParts
 	if skipUnreadable {
@@ -253,18 +249,18 @@ func (m *migrator) findMissingIn(
 
 	eachStoredBlock(lookup, id, hashes, func(i int, parts paging.PartSet, _ paging.Tier) {
 		// The target pulls only the pages of this position. An engine may have stored the block at another.
-		parts = ns.Layout.PagesAt(first+i, parts)
+		parts = ns.Layout.PagesAt(i, parts)
 		localParts[i] = parts
 
 		switch {
 		case parts.IsEmpty(): // perhaps another node has it
-			parts = ns.Layout.PagesAt(first+i, all)
+			parts = ns.Layout.PagesAt(i, all)
 		case !trailing.IsEmpty():
 			// Window pages and states are stored apart from the rest of their block, so another node may
 			// have just those, or all but those.
-			parts = parts.Union(ns.Layout.NeededParts(usableEnd, first+i, all))
+			parts = parts.Union(ns.Layout.NeededParts(usableEnd, i, all))
 		}
-		missing.blocks[i] = cluster.Block{Namespace: ns, Hash: hashes[i], Parts: parts, Position: uint32(first + i)}
+		missing.blocks[i] = cluster.Block{Namespace: ns, Hash: hashes[i], Parts: parts, Position: uint32(i)}
 	})
 
 	if err := m.cluster.MissingParts(ctx, to, ns, missing.blocks, missing.parts); err != nil {
@@ -323,4 +319,18 @@ func (m *migrator) findMissingIn(
 		slices.Sort(missing.rows)
 	}
 	return missing, nil
+}
+
+// copySettings passes the priorities of blocks to a session's new owner, and logs and
+// audits any that the owner did not apply.
+func (m *migrator) copySettings(rec *dirstate.Session, ns paging.NamespaceID, settings []tier.BlockSettings) {
+	failedBlocks := len(m.cluster.CopySettings(m.ctx, ids.NodeID(rec.GetOwner()), ns, settings))
+	if failedBlocks == 0 || m.ctx.Err() != nil {
+		return
+	}
+
+	m.log.Warn("the session's new owner did not apply the priority of some blocks",
+		"session", rec.GetSession(), "blocks", failedBlocks)
+	m.auditFailure("cluster", "block settings lost", rec.GetSession(),
+		fmt.Sprintf("the priority of %d blocks was not preserved", failedBlocks))
 }

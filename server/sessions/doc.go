@@ -1,5 +1,6 @@
 // Package sessions manages sessions: named, append-only chains of blocks, each owned by one node
-// for one epoch.
+// for one epoch. A session only names its chain: the blocks are pooled and evicted as if the session
+// did not exist, and may be on any node.
 //
 // The directory holds a small record per session. Every change names the owner, epoch and sequence
 // that it expects, so the Raft log alone orders appends, freezes and takeovers.
@@ -13,8 +14,6 @@
 //
 //   - Service is the API for engines, operators and peers.
 //   - reconciler reacts to directory changes and runs periodic maintenance.
-//   - mirrorer copies the pages of mirrored sessions to their backup nodes.
-//   - mirrorHolder keeps both copies in the cache while their session is in use.
 //   - hashRepairer restores hashes that a damaged Store has lost.
 //   - migrator runs outgoing migrations; package migrate makes the decisions.
 //   - hashStore caches, persists, backs up and recovers block hashes.

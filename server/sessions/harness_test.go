@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -53,8 +52,6 @@ type testNode struct {
 	tc *testCluster
 	fs *vfs.MemFS // survives restarts
 
-	hasEngine atomic.Bool // as reported to peers
-
 	store *Store
 	svc   *Service
 }
@@ -88,7 +85,7 @@ func (m *testNode) newServices(clusterCfg *cluster.Config) ([]clustertest.Servic
 		m.tc.configure(&cfg)
 	}
 	m.svc = New(cfg)
-	clusterCfg.PeerService = m.svc.PeerService(engineReporter{clusterCfg.PeerService, m})
+	clusterCfg.PeerService = m.svc.PeerService(clusterCfg.PeerService)
 	return []clustertest.Service{m.svc}, m.store.Close
 }
 

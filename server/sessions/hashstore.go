@@ -299,19 +299,9 @@ type sessionState struct {
 	backupLen     uint64 // number of hashes that the backup has
 	takeoverEpoch uint64 // epoch of a takeover not yet reported to an engine
 	takeoverLost  uint64 // blocks lost in that takeover
-	adoptedAt     int64  // tier.Hierarchy.BorrowVersion when the whole chain was last adopted
 
 	lastUsed  time.Time // guarded by hashStore.mu
 	hashCount int       // number of hashes; guarded by hashStore.mu
-
-	// gatheredPriority is the priority for which the chain has been gathered on this node, or is being gathered. It
-	// returns to 0 if that fails, so that the next open tries again.
-	gatheredPriority atomic.Uint32
-	isGathering      atomic.Bool
-
-	// gatheredRetention is the retention that last raised gatheredPriority, and gatheredEpoch the session's epoch then.
-	gatheredRetention *kvtierv1.RetainSession
-	gatheredEpoch     uint64
 
 	committed atomic.Pointer[committedChain] // written under lock, read without it
 }

@@ -89,18 +89,13 @@ func (h *hashStore) persistAndReplicateLocked(
 // chooseBackup picks a session's backup node by rendezvous hashing, but keeps the current one while
 // it is healthy. It returns the zero ID if no other node is available.
 func (h *hashStore) chooseBackup(fullName string, current ids.NodeID) ids.NodeID {
-	return h.chooseBackupAmong(fullName, current, func(ids.NodeID) bool { return true })
-}
-
-// chooseBackupAmong is chooseBackup for the nodes that are eligible.
-func (h *hashStore) chooseBackupAmong(fullName string, current ids.NodeID, eligible func(ids.NodeID) bool) ids.NodeID {
 	var nodes []dirstate.Node
 	h.directory().Read(func(dir *dirstate.State) { nodes = dir.Nodes() })
 	best := ids.NodeID{}
 	bestScore := uint64(0)
 	for _, n := range nodes {
 		isAvailable := n.State == kvtierv1.NodeState_NODE_STATE_UP && h.cluster.Reachable(n.ID)
-		if n.ID == h.cfg.Self || !isAvailable || !eligible(n.ID) {
+		if n.ID == h.cfg.Self || !isAvailable {
 			continue
 		}
 
@@ -303,11 +298,8 @@ func (h *hashStore) takeOver(
 	h.records.setProvisional(latest)
 	h.log.Info("took over session from a failed owner",
 		"session", fullName, "epoch", epoch, "blocks", newEnd.Blocks, "lost", lost)
-	rec, err = h.records.await(ctx, fullName,
+	_, err = h.records.await(ctx, fullName,
 		func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() >= epoch })
-	if err == nil && rec != nil {
-		h.retainBlocks(rec, found)
-	}
 	return err
 }
 

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
@@ -18,8 +17,12 @@ const MaxPrefetchTTL = 10 * time.Minute
 // Hint acts on what a router or an agent framework knows about a session's future. It removes no
 // page, and does not wait for any to load.
 func (s *Service) Hint(ctx context.Context, req *kvtierv1.HintSessionRequest) (*kvtierv1.HintSessionResponse, error) {
-	// The owner has the blocks, and serves the next request.
-	fullName, owner, err := s.findOwner(ctx, req.GetTenant(), req.GetSession())
+	// The owner serves the next request.
+	fullName, _, err := s.parseRequest(req.GetTenant(), req.GetSession(), nil)
+	if err != nil {
+		return nil, err
+	}
+	owner, err := s.records.findOwner(ctx, fullName)
 	if err != nil {
 		return nil, err
 	}
@@ -38,9 +41,7 @@ func (s *Service) Hint(ctx context.Context, req *kvtierv1.HintSessionRequest) (*
 	}
 
 	resp := &kvtierv1.HintSessionResponse{Blocks: uint64(len(hashes))}
-	priority := uint8(rec.GetRetention().GetPriority())
 	if req.GetEnded() {
-		// Close first, because that sets the retention of all the session's blocks.
 		_, err := s.CloseSession(ctx, &kvtierv1.CloseSessionRequest{
 			Tenant: req.GetTenant(), Session: req.GetSession(), Requester: req.GetRequester(),
 		})
@@ -48,7 +49,7 @@ func (s *Service) Hint(ctx context.Context, req *kvtierv1.HintSessionRequest) (*
 			return nil, err
 		}
 		for _, ns := range s.familyIDs(rec) {
-			lowered, _ := s.tier.LowerChain(ns, hashes, priority) // fails only if no block is here
+			lowered, _ := s.tier.LowerChain(ns, hashes) // fails only if no block is here
 			resp.AffectedBlocks = max(resp.AffectedBlocks, uint64(lowered))
 		}
 		return resp, nil
@@ -62,7 +63,6 @@ func (s *Service) Hint(ctx context.Context, req *kvtierv1.HintSessionRequest) (*
 	prefetch, err := s.tier.Prefetch(tier.PrefetchRequest{ //nolint:contextcheck // it outlives the call
 		Namespace: namespaceOf(rec),
 		Hashes:    hashes[:min(len(hashes), paging.MaxCallBlocks)],
-		Priority:  priority,
 		Deadline:  time.Now().Add(min(req.GetTtl().AsDuration(), MaxPrefetchTTL)),
 	})
 	if errors.Is(err, paging.ErrUnknownNamespace) {
@@ -72,14 +72,4 @@ func (s *Service) Hint(ctx context.Context, req *kvtierv1.HintSessionRequest) (*
 	}
 	resp.AffectedBlocks = uint64(prefetch.ResidentBlocks + prefetch.AdmittedBlocks)
 	return resp, nil
-}
-
-// findOwner validates a session's name, and returns its full name and its owner.
-func (s *Service) findOwner(ctx context.Context, tenant, session string) (string, ids.NodeID, error) {
-	fullName, _, err := s.parseRequest(tenant, session, nil)
-	if err != nil {
-		return "", ids.NodeID{}, err
-	}
-	owner, err := s.records.findOwner(ctx, fullName)
-	return fullName, owner, err
 }

@@ -56,7 +56,7 @@ func TestEndedSessionIsLowered(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		owner, other := tc.Nodes[0], tc.Nodes[1]
-		owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
+		owner.mustOpen("s", nil)
 		owner.writeAndAppend("s", chainA, 0, 5)
 		owner.pin(chain(chainA, 0, 5))() // its own next turn
 
@@ -73,11 +73,26 @@ func TestEndedSessionIsLowered(t *testing.T) {
 				priorities[i] = b.Priority
 			}
 		}
-		if want := []int{70, 70, -1, -1, -1}; err != nil || !slices.Equal(priorities, want) {
+		if want := []int{0, 0, -1, -1, -1}; err != nil || !slices.Equal(priorities, want) {
 			t.Errorf("priorities %v, %v; want %v", priorities, err, want)
 		}
 		if _, err := owner.hint("t", "s", true /* ended */); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("a second hint returned %v, want not found", err)
+		}
+	})
+}
+
+func TestEndedSessionSparesPriorities(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
+		owner := tc.Nodes[0]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 5)
+		owner.mustRetain(chain(chainA, 0, 3), 1)
+
+		affected, err := owner.hint("t", "s", true /* ended */)
+		if spared := owner.countWithPriority(1); err != nil || affected != 2 || spared != 3 {
+			t.Errorf("the hint affected %d blocks and spared %d, %v; want 2 and 3", affected, spared, err)
 		}
 	})
 }

@@ -684,7 +684,7 @@ func TestAppendRestartsSessionTTL(t *testing.T) {
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) { // no backup
 		owner := tc.Nodes[0]
 		owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
-			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second)}
+			r.Ttl = durationpb.New(20 * time.Second)
 		})
 
 		for i := range 18 {

@@ -27,7 +27,7 @@ func TestExpiryWaitsForMigration(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		source, target := tc.Nodes[0], tc.Nodes[1]
 		source.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
-			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(10 * time.Second)}
+			r.Ttl = durationpb.New(10 * time.Second)
 		})
 
 		source.writeAndAppend("s", chainA, 0, 200)
@@ -69,7 +69,7 @@ func TestExpiryAfterSourceAndTargetFail(t *testing.T) {
 
 		source, target := voters[0], others[0] // the other two nodes still form a quorum
 		source.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
-			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(30 * time.Second)}
+			r.Ttl = durationpb.New(30 * time.Second)
 		})
 
 		source.writeAndAppend("s", chainA, 0, 200)

@@ -151,11 +151,9 @@ func (opts *migrationOptions) isByTenant() bool {
 	return strings.HasPrefix(opts.requester, dirstate.EnginePrefix)
 }
 
-// movesOnlyOwnership reports whether a plain session is following a request. That request borrows the pages that it
+// movesOnlyOwnership reports whether the session is following a request. That request borrows the pages that it
 // needs, like any other. Every migration but such a one pins its session.
-func (opts *migrationOptions) movesOnlyOwnership(rec *dirstate.Session) bool {
-	return !opts.pin && isPlain(rec)
-}
+func (opts *migrationOptions) movesOnlyOwnership() bool { return !opts.pin }
 
 // remaining returns the time until the deadline. It is never 0, which would select the default.
 func (opts *migrationOptions) remaining() time.Duration {
@@ -384,7 +382,7 @@ func (m *migrator) startLocal(
 	var err error
 	plan := &kvtierv1.MigrationPlan{Session: m.sessionInfo(rec)}
 	switch {
-	case opts.movesOnlyOwnership(rec):
+	case opts.movesOnlyOwnership():
 	case m.isForDrain(&opts) && !req.GetDryRun():
 		// Nobody reads a drain's estimates, and they would walk thousands of abandoned chains.
 		_, err = m.queryForEstimate(ctx, rec, []paging.BlockHash{decodeChainEnd(rec.GetChain()).Tip}, to)
@@ -470,7 +468,7 @@ func (m *migrator) queryForEstimate(
 	hashes []paging.BlockHash,
 	to ids.NodeID,
 ) (missingBlocks, error) {
-	missing, err := m.findMissing(ctx, rec, 0, hashes, to, false /* skipUnreadable */)
+	missing, err := m.findMissing(ctx, rec, hashes, to, false /* skipUnreadable */)
 	if errors.Is(err, paging.ErrUnavailable) {
 		err = fmt.Errorf("%w: %w", errTargetUnresponsive, err)
 	}

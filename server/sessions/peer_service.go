@@ -73,7 +73,7 @@ func (p peerService) NotifyOwner(
 	}
 
 	p.service.records.setProvisional(rec)
-	p.service.reconciler.onArrival(rec)
+	p.service.hashes.needsBackupRepair.Store(true) // the new epoch has no backup yet
 	return &kvtierv1.NotifyOwnerResponse{}, nil
 }
 
@@ -112,16 +112,6 @@ func (p peerService) GetSession(
 		return nil, err
 	}
 	return p.service.Get(ctx, req)
-}
-
-func (p peerService) RetainSession(
-	ctx context.Context,
-	req *kvtierv1.RetainSessionRequest,
-) (*kvtierv1.RetainSessionResponse, error) {
-	if _, err := p.checkOwner(req.GetTenant(), req.GetSession()); err != nil {
-		return nil, err
-	}
-	return p.service.Retain(ctx, req)
 }
 
 func (p peerService) HintSession(

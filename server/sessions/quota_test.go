@@ -17,7 +17,7 @@ import (
 
 // withDayTTL opens a session that expires, but not during a test.
 func withDayTTL(r *kvtierv1.OpenSessionRequest) {
-	r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(24 * time.Hour)}
+	r.Ttl = durationpb.New(24 * time.Hour)
 }
 
 // sessionNames returns the sorted names of the sessions in this node's replica.
@@ -37,9 +37,7 @@ func TestWhichSessionsMayExpireEarly(t *testing.T) {
 		for name, change := range map[string]func(*dirstate.Session){
 			"abandoned": func(*dirstate.Session) {},
 			"recent":    func(rec *dirstate.Session) { rec.UsedUnixMs += 2 * time.Minute.Milliseconds() },
-			"priority":  func(rec *dirstate.Session) { rec.Retention.Priority = 1 },
 			"no TTL":    func(rec *dirstate.Session) { rec.Retention = nil },
-			"mirror":    func(rec *dirstate.Session) { rec.Mirror = true },
 			"migrating": func(rec *dirstate.Session) { rec.State = kvtierv1.SessionState_SESSION_STATE_MIGRATING },
 			"frozen":    func(rec *dirstate.Session) { rec.State = kvtierv1.SessionState_SESSION_STATE_FROZEN },
 		} {
@@ -87,7 +85,7 @@ func TestChooseIdlest(t *testing.T) {
 	}
 }
 
-// Abandoned sessions make room for the blocks of a live one, unless they have gained a priority since the scan.
+// Abandoned sessions make room for the blocks of a live one, unless their TTL has been removed since the scan.
 func TestIdleSessionsExpireNearTheBlockQuota(t *testing.T) {
 	t.Parallel()
 	limitSessions := func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 100 } }
@@ -108,7 +106,7 @@ func TestIdleSessionsExpireNearTheBlockQuota(t *testing.T) {
 		}
 
 		scanned := m.svc.records.get("t/s00")
-		m.mustOpen("s00", func(r *kvtierv1.OpenSessionRequest) { withDayTTL(r); r.Retention.Priority = 1 })
+		m.mustOpen("s00", func(r *kvtierv1.OpenSessionRequest) { r.Ttl = durationpb.New(0) })
 		time.Sleep(minIdleForQuota + 2*expireInterval)
 		if names := m.sessionNames(); len(names) != count-1 || names[1] != "s00" || names[2] != "s03" {
 			t.Errorf("got the sessions %v, want all but s01 and s02", names)

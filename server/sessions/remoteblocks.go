@@ -54,14 +54,12 @@ func (p *blockPuller) pull(rec *dirstate.Session, source ids.NodeID, first uint6
 			err = cmp.Or(err, p.tryPull(ns, source, first, hashes))
 		}
 
-		// Apply the retention even after a failure, because some of the blocks may have arrived. The session may
-		// have changed or closed in the meantime.
-		var current *dirstate.Session
-		p.directory().Read(func(dir *dirstate.State) { current, _ = dir.Session(rec.GetSession()) })
-		if current == nil {
+		// Nobody needs the remaining blocks of a session that has been closed in the meantime.
+		isOpen := false
+		p.directory().Read(func(dir *dirstate.State) { _, isOpen = dir.Session(rec.GetSession()) })
+		if !isOpen {
 			return nil
 		}
-		p.retainBlocks(current, hashes)
 		return err
 	})
 	if err == nil || p.ctx.Err() != nil {
@@ -69,17 +67,12 @@ func (p *blockPuller) pull(rec *dirstate.Session, source ids.NodeID, first uint6
 	}
 
 	p.abandoned.Add(1)
-	p.warn("cannot copy a session's new blocks from its engine's node; they may be recomputed",
-		"session", rec.GetSession(), "from", source.Short(), "error", err)
-}
-
-// warn logs a message unless it has just done so.
-func (p *blockPuller) warn(message string, args ...any) {
 	p.mu.Lock()
-	suppressed, allowed := p.warnings.Allow(message, time.Now())
+	suppressed, allowed := p.warnings.Allow("pull", time.Now())
 	p.mu.Unlock()
 	if allowed {
-		p.log.Warn(message, append(args, "suppressed", suppressed)...)
+		p.log.Warn("cannot copy a session's new blocks from its engine's node; they may be recomputed",
+			"session", rec.GetSession(), "from", source.Short(), "error", err, "suppressed", suppressed)
 	}
 }
 

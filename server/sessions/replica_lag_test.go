@@ -67,29 +67,6 @@ func TestRepeatedAppendToAClosedSession(t *testing.T) {
 	})
 }
 
-// Blocks get the priority that their owner has just committed, even if its replica does not show that yet.
-func TestAppendGetsAPriorityThatTheReplicaLacks(t *testing.T) {
-	t.Parallel()
-	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		owner := tc.Nodes[2]
-		if tc.Leader() == owner {
-			t.Fatal("test setup: the owner is the leader")
-		}
-		owner.mustOpen("s", nil)
-		owner.writeAndAppend("s", chainA, 0, 10)
-		time.Sleep(time.Second)
-
-		owner.Raft.Hang(true)
-		owner.mustOpen("s", withPriority(90))
-		owner.writeAndAppend("s", chainA, 10, 5)
-		owner.Raft.Hang(false)
-		time.Sleep(10 * time.Second)
-		if got := owner.countWithPriority(90); got != 15 {
-			t.Errorf("%d of 15 blocks have the priority", got)
-		}
-	})
-}
-
 // A script that removes a node takes ErrNotFound as success.
 func TestUnknownNodeIsReportedOnlyByACurrentReplica(t *testing.T) {
 	t.Parallel()

@@ -126,9 +126,7 @@ func TestTouchIsRateLimited(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
 		owner := tc.Nodes[0]
-		owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
-			r.Retention = &kvtierv1.Retention{Priority: 60, RefreshOnHit: true}
-		})
+		owner.mustOpen("s", nil)
 
 		owner.writeAndAppend("s", chainA, 0, 3)
 		before := owner.svc.records.get("t/s").GetSequence()

@@ -100,7 +100,7 @@ func TestSessionMigrates(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		nodeA, nodeB := tc.Nodes[0], tc.Nodes[1]
-		nodeA.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
+		nodeA.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Ttl = durationpb.New(time.Hour) })
 		nodeA.writeAndAppend("s", chainA, 0, 300)
 
 		// The target already has the first 100 of the 300 blocks.
@@ -328,7 +328,7 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 	withCluster(t, 2, limitSessions, func(t *testing.T, tc *testCluster) {
 		owner := tc.Nodes[0]
 		owner.mustOpen("short", func(r *kvtierv1.OpenSessionRequest) {
-			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second)}
+			r.Ttl = durationpb.New(20 * time.Second)
 		})
 
 		owner.mustOpen("long", nil)

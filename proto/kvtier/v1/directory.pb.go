@@ -1936,7 +1936,6 @@ type SessionCommand struct {
 	//	*SessionCommand_Commit
 	//	*SessionCommand_Abort
 	//	*SessionCommand_TakeOver
-	//	*SessionCommand_Mirror
 	Change        isSessionCommand_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2081,15 +2080,6 @@ func (x *SessionCommand) GetTakeOver() *TakeOver {
 	return nil
 }
 
-func (x *SessionCommand) GetMirror() *MirrorSession {
-	if x != nil {
-		if x, ok := x.Change.(*SessionCommand_Mirror); ok {
-			return x.Mirror
-		}
-	}
-	return nil
-}
-
 type isSessionCommand_Change interface {
 	isSessionCommand_Change()
 }
@@ -2110,7 +2100,7 @@ type SessionCommand_Close struct {
 }
 
 type SessionCommand_Retain struct {
-	// Change its retention.
+	// Change its TTL.
 	Retain *RetainSession `protobuf:"bytes,7,opt,name=retain,proto3,oneof"`
 }
 
@@ -2139,11 +2129,6 @@ type SessionCommand_TakeOver struct {
 	TakeOver *TakeOver `protobuf:"bytes,12,opt,name=take_over,json=takeOver,proto3,oneof"`
 }
 
-type SessionCommand_Mirror struct {
-	// The session keeps a second copy of its pages from now on.
-	Mirror *MirrorSession `protobuf:"bytes,13,opt,name=mirror,proto3,oneof"`
-}
-
 func (*SessionCommand_Open) isSessionCommand_Change() {}
 
 func (*SessionCommand_Append) isSessionCommand_Change() {}
@@ -2162,51 +2147,12 @@ func (*SessionCommand_Abort) isSessionCommand_Change() {}
 
 func (*SessionCommand_TakeOver) isSessionCommand_Change() {}
 
-func (*SessionCommand_Mirror) isSessionCommand_Change() {}
-
-// MirrorSession sets SessionRecord.mirror.
-type MirrorSession struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *MirrorSession) Reset() {
-	*x = MirrorSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *MirrorSession) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*MirrorSession) ProtoMessage() {}
-
-func (x *MirrorSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use MirrorSession.ProtoReflect.Descriptor instead.
-func (*MirrorSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{14}
-}
-
 // OpenSession begins a session.
 type OpenSession struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Retention.
+	// The session's TTL.
 	Retention *RetainSession `protobuf:"bytes,2,opt,name=retention,proto3" json:"retention,omitempty"`
 	// The tenant's session limit. 0: unlimited.
 	MaxSessions uint32 `protobuf:"varint,5,opt,name=max_sessions,json=maxSessions,proto3" json:"max_sessions,omitempty"`
@@ -2218,7 +2164,7 @@ type OpenSession struct {
 
 func (x *OpenSession) Reset() {
 	*x = OpenSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2230,7 +2176,7 @@ func (x *OpenSession) String() string {
 func (*OpenSession) ProtoMessage() {}
 
 func (x *OpenSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2243,7 +2189,7 @@ func (x *OpenSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSession.ProtoReflect.Descriptor instead.
 func (*OpenSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *OpenSession) GetNamespaceId() []byte {
@@ -2293,7 +2239,7 @@ type SessionChain struct {
 
 func (x *SessionChain) Reset() {
 	*x = SessionChain{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2305,7 +2251,7 @@ func (x *SessionChain) String() string {
 func (*SessionChain) ProtoMessage() {}
 
 func (x *SessionChain) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2318,7 +2264,7 @@ func (x *SessionChain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionChain.ProtoReflect.Descriptor instead.
 func (*SessionChain) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SessionChain) GetBlocks() uint64 {
@@ -2374,7 +2320,7 @@ type AppendSession struct {
 
 func (x *AppendSession) Reset() {
 	*x = AppendSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2386,7 +2332,7 @@ func (x *AppendSession) String() string {
 func (*AppendSession) ProtoMessage() {}
 
 func (x *AppendSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2399,7 +2345,7 @@ func (x *AppendSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendSession.ProtoReflect.Descriptor instead.
 func (*AppendSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AppendSession) GetSequence() uint64 {
@@ -2443,7 +2389,7 @@ type CloseSession struct {
 
 func (x *CloseSession) Reset() {
 	*x = CloseSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2455,7 +2401,7 @@ func (x *CloseSession) String() string {
 func (*CloseSession) ProtoMessage() {}
 
 func (x *CloseSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2468,7 +2414,7 @@ func (x *CloseSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSession.ProtoReflect.Descriptor instead.
 func (*CloseSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CloseSession) GetForced() bool {
@@ -2485,22 +2431,18 @@ func (x *CloseSession) GetRequester() string {
 	return ""
 }
 
-// RetainSession sets the retention of a session's blocks.
+// RetainSession sets how long a session is kept. It does not affect the session's blocks.
 type RetainSession struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 0 (evict first) to 100.
-	Priority uint32 `protobuf:"varint,1,opt,name=priority,proto3" json:"priority,omitempty"`
-	// TTL after the last append, in milliseconds. 0: unlimited.
-	TtlMs uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// Restart the TTL on appends and on hits that the owner reports.
-	Refresh       bool `protobuf:"varint,3,opt,name=refresh,proto3" json:"refresh,omitempty"`
+	// TTL after the last use, in milliseconds. 0: unlimited.
+	TtlMs         uint64 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RetainSession) Reset() {
 	*x = RetainSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2512,7 +2454,7 @@ func (x *RetainSession) String() string {
 func (*RetainSession) ProtoMessage() {}
 
 func (x *RetainSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2525,14 +2467,7 @@ func (x *RetainSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainSession.ProtoReflect.Descriptor instead.
 func (*RetainSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{19}
-}
-
-func (x *RetainSession) GetPriority() uint32 {
-	if x != nil {
-		return x.Priority
-	}
-	return 0
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RetainSession) GetTtlMs() uint64 {
@@ -2540,13 +2475,6 @@ func (x *RetainSession) GetTtlMs() uint64 {
 		return x.TtlMs
 	}
 	return 0
-}
-
-func (x *RetainSession) GetRefresh() bool {
-	if x != nil {
-		return x.Refresh
-	}
-	return false
 }
 
 // PrepareMigration starts a migration.
@@ -2572,7 +2500,7 @@ type PrepareMigration struct {
 
 func (x *PrepareMigration) Reset() {
 	*x = PrepareMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2584,7 +2512,7 @@ func (x *PrepareMigration) String() string {
 func (*PrepareMigration) ProtoMessage() {}
 
 func (x *PrepareMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2597,7 +2525,7 @@ func (x *PrepareMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareMigration.ProtoReflect.Descriptor instead.
 func (*PrepareMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PrepareMigration) GetMigration() []byte {
@@ -2660,7 +2588,7 @@ type FreezeMigration struct {
 
 func (x *FreezeMigration) Reset() {
 	*x = FreezeMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2672,7 +2600,7 @@ func (x *FreezeMigration) String() string {
 func (*FreezeMigration) ProtoMessage() {}
 
 func (x *FreezeMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2685,7 +2613,7 @@ func (x *FreezeMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeMigration.ProtoReflect.Descriptor instead.
 func (*FreezeMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FreezeMigration) GetMigration() []byte {
@@ -2706,7 +2634,7 @@ type CommitMigration struct {
 
 func (x *CommitMigration) Reset() {
 	*x = CommitMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2718,7 +2646,7 @@ func (x *CommitMigration) String() string {
 func (*CommitMigration) ProtoMessage() {}
 
 func (x *CommitMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2731,7 +2659,7 @@ func (x *CommitMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitMigration.ProtoReflect.Descriptor instead.
 func (*CommitMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CommitMigration) GetMigration() []byte {
@@ -2752,7 +2680,7 @@ type AbortMigration struct {
 
 func (x *AbortMigration) Reset() {
 	*x = AbortMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2764,7 +2692,7 @@ func (x *AbortMigration) String() string {
 func (*AbortMigration) ProtoMessage() {}
 
 func (x *AbortMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2777,7 +2705,7 @@ func (x *AbortMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortMigration.ProtoReflect.Descriptor instead.
 func (*AbortMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *AbortMigration) GetMigration() []byte {
@@ -2802,7 +2730,7 @@ type TakeOver struct {
 
 func (x *TakeOver) Reset() {
 	*x = TakeOver{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2814,7 +2742,7 @@ func (x *TakeOver) String() string {
 func (*TakeOver) ProtoMessage() {}
 
 func (x *TakeOver) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2827,7 +2755,7 @@ func (x *TakeOver) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeOver.ProtoReflect.Descriptor instead.
 func (*TakeOver) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *TakeOver) GetChain() *SessionChain {
@@ -2865,7 +2793,7 @@ type ExpireSessions struct {
 
 func (x *ExpireSessions) Reset() {
 	*x = ExpireSessions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2877,7 +2805,7 @@ func (x *ExpireSessions) String() string {
 func (*ExpireSessions) ProtoMessage() {}
 
 func (x *ExpireSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2890,7 +2818,7 @@ func (x *ExpireSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireSessions.ProtoReflect.Descriptor instead.
 func (*ExpireSessions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ExpireSessions) GetSessions() []string {
@@ -2924,7 +2852,7 @@ type SessionRecord struct {
 	State SessionState `protobuf:"varint,6,opt,name=state,proto3,enum=kvtier.v1.SessionState" json:"state,omitempty"`
 	// Chain summary.
 	Chain *SessionChain `protobuf:"bytes,7,opt,name=chain,proto3" json:"chain,omitempty"`
-	// Retention.
+	// The session's TTL.
 	Retention *RetainSession `protobuf:"bytes,8,opt,name=retention,proto3" json:"retention,omitempty"`
 	// Last use, in Unix milliseconds.
 	UsedUnixMs int64 `protobuf:"varint,9,opt,name=used_unix_ms,json=usedUnixMs,proto3" json:"used_unix_ms,omitempty"`
@@ -2951,16 +2879,14 @@ type SessionRecord struct {
 	// The current migration pins the session to its target.
 	MigrationPins bool `protobuf:"varint,21,opt,name=migration_pins,json=migrationPins,proto3" json:"migration_pins,omitempty"`
 	// Epoch in which it was opened. Lower ones belong to closed sessions of the same name.
-	FirstEpoch uint64 `protobuf:"varint,22,opt,name=first_epoch,json=firstEpoch,proto3" json:"first_epoch,omitempty"`
-	// The owner copies the pages to the backup node.
-	Mirror        bool `protobuf:"varint,23,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	FirstEpoch    uint64 `protobuf:"varint,22,opt,name=first_epoch,json=firstEpoch,proto3" json:"first_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SessionRecord) Reset() {
 	*x = SessionRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2972,7 +2898,7 @@ func (x *SessionRecord) String() string {
 func (*SessionRecord) ProtoMessage() {}
 
 func (x *SessionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2985,7 +2911,7 @@ func (x *SessionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRecord.ProtoReflect.Descriptor instead.
 func (*SessionRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SessionRecord) GetSession() string {
@@ -3135,13 +3061,6 @@ func (x *SessionRecord) GetFirstEpoch() uint64 {
 	return 0
 }
 
-func (x *SessionRecord) GetMirror() bool {
-	if x != nil {
-		return x.Mirror
-	}
-	return false
-}
-
 // PlanOptions holds a plan's limits.
 type PlanOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3163,7 +3082,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3175,7 +3094,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3188,7 +3107,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PlanOptions) GetNodeBytesPerSecond() uint64 {
@@ -3257,7 +3176,7 @@ type PlanStep struct {
 
 func (x *PlanStep) Reset() {
 	*x = PlanStep{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3269,7 +3188,7 @@ func (x *PlanStep) String() string {
 func (*PlanStep) ProtoMessage() {}
 
 func (x *PlanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3282,7 +3201,7 @@ func (x *PlanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStep.ProtoReflect.Descriptor instead.
 func (*PlanStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PlanStep) GetKind() StepKind {
@@ -3405,7 +3324,7 @@ type PlanRecord struct {
 
 func (x *PlanRecord) Reset() {
 	*x = PlanRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3417,7 +3336,7 @@ func (x *PlanRecord) String() string {
 func (*PlanRecord) ProtoMessage() {}
 
 func (x *PlanRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3430,7 +3349,7 @@ func (x *PlanRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRecord.ProtoReflect.Descriptor instead.
 func (*PlanRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PlanRecord) GetPlan() []byte {
@@ -3575,7 +3494,7 @@ type LeftBlocks struct {
 
 func (x *LeftBlocks) Reset() {
 	*x = LeftBlocks{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3587,7 +3506,7 @@ func (x *LeftBlocks) String() string {
 func (*LeftBlocks) ProtoMessage() {}
 
 func (x *LeftBlocks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3600,7 +3519,7 @@ func (x *LeftBlocks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeftBlocks.ProtoReflect.Descriptor instead.
 func (*LeftBlocks) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LeftBlocks) GetTenant() string {
@@ -3664,7 +3583,7 @@ type StartPlan struct {
 
 func (x *StartPlan) Reset() {
 	*x = StartPlan{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3676,7 +3595,7 @@ func (x *StartPlan) String() string {
 func (*StartPlan) ProtoMessage() {}
 
 func (x *StartPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3689,7 +3608,7 @@ func (x *StartPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlan.ProtoReflect.Descriptor instead.
 func (*StartPlan) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *StartPlan) GetPlan() *PlanRecord {
@@ -3714,7 +3633,7 @@ type UpdatePlanSteps struct {
 
 func (x *UpdatePlanSteps) Reset() {
 	*x = UpdatePlanSteps{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3726,7 +3645,7 @@ func (x *UpdatePlanSteps) String() string {
 func (*UpdatePlanSteps) ProtoMessage() {}
 
 func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3739,7 +3658,7 @@ func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePlanSteps.ProtoReflect.Descriptor instead.
 func (*UpdatePlanSteps) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *UpdatePlanSteps) GetPlan() []byte {
@@ -3780,7 +3699,7 @@ type StepResult struct {
 
 func (x *StepResult) Reset() {
 	*x = StepResult{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3792,7 +3711,7 @@ func (x *StepResult) String() string {
 func (*StepResult) ProtoMessage() {}
 
 func (x *StepResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3805,7 +3724,7 @@ func (x *StepResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepResult.ProtoReflect.Descriptor instead.
 func (*StepResult) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StepResult) GetStep() uint32 {
@@ -3853,7 +3772,7 @@ type StartPlanRound struct {
 
 func (x *StartPlanRound) Reset() {
 	*x = StartPlanRound{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3865,7 +3784,7 @@ func (x *StartPlanRound) String() string {
 func (*StartPlanRound) ProtoMessage() {}
 
 func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3878,7 +3797,7 @@ func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlanRound.ProtoReflect.Descriptor instead.
 func (*StartPlanRound) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *StartPlanRound) GetPlan() []byte {
@@ -3934,7 +3853,7 @@ type SetPlanState struct {
 
 func (x *SetPlanState) Reset() {
 	*x = SetPlanState{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3946,7 +3865,7 @@ func (x *SetPlanState) String() string {
 func (*SetPlanState) ProtoMessage() {}
 
 func (x *SetPlanState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3959,7 +3878,7 @@ func (x *SetPlanState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanState.ProtoReflect.Descriptor instead.
 func (*SetPlanState) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SetPlanState) GetPlan() []byte {
@@ -4033,7 +3952,7 @@ type SetPlanOptions struct {
 
 func (x *SetPlanOptions) Reset() {
 	*x = SetPlanOptions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4045,7 +3964,7 @@ func (x *SetPlanOptions) String() string {
 func (*SetPlanOptions) ProtoMessage() {}
 
 func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4058,7 +3977,7 @@ func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanOptions.ProtoReflect.Descriptor instead.
 func (*SetPlanOptions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SetPlanOptions) GetPlan() []byte {
@@ -4095,7 +4014,7 @@ type UndrainNode struct {
 
 func (x *UndrainNode) Reset() {
 	*x = UndrainNode{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4107,7 +4026,7 @@ func (x *UndrainNode) String() string {
 func (*UndrainNode) ProtoMessage() {}
 
 func (x *UndrainNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4120,7 +4039,7 @@ func (x *UndrainNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNode.ProtoReflect.Descriptor instead.
 func (*UndrainNode) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *UndrainNode) GetNode() []byte {
@@ -4154,7 +4073,7 @@ type AppendAudit struct {
 
 func (x *AppendAudit) Reset() {
 	*x = AppendAudit{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4166,7 +4085,7 @@ func (x *AppendAudit) String() string {
 func (*AppendAudit) ProtoMessage() {}
 
 func (x *AppendAudit) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4179,7 +4098,7 @@ func (x *AppendAudit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAudit.ProtoReflect.Descriptor instead.
 func (*AppendAudit) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AppendAudit) GetRequester() string {
@@ -4233,7 +4152,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4245,7 +4164,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4258,7 +4177,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -4321,7 +4240,7 @@ type AuditRecords struct {
 
 func (x *AuditRecords) Reset() {
 	*x = AuditRecords{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4333,7 +4252,7 @@ func (x *AuditRecords) String() string {
 func (*AuditRecords) ProtoMessage() {}
 
 func (x *AuditRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4346,7 +4265,7 @@ func (x *AuditRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecords.ProtoReflect.Descriptor instead.
 func (*AuditRecords) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *AuditRecords) GetRecords() []*AuditRecord {
@@ -4380,7 +4299,7 @@ type DirectoryRecord struct {
 
 func (x *DirectoryRecord) Reset() {
 	*x = DirectoryRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4392,7 +4311,7 @@ func (x *DirectoryRecord) String() string {
 func (*DirectoryRecord) ProtoMessage() {}
 
 func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4405,7 +4324,7 @@ func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirectoryRecord.ProtoReflect.Descriptor instead.
 func (*DirectoryRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DirectoryRecord) GetRecord() isDirectoryRecord_Record {
@@ -4588,7 +4507,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4600,7 +4519,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4613,7 +4532,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SnapshotHeader) GetVersion() uint32 {
@@ -4703,7 +4622,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4715,7 +4634,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4728,7 +4647,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *NodeRecord) GetJoined() *JoinNode {
@@ -4823,7 +4742,7 @@ type NamespaceRecord struct {
 
 func (x *NamespaceRecord) Reset() {
 	*x = NamespaceRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4835,7 +4754,7 @@ func (x *NamespaceRecord) String() string {
 func (*NamespaceRecord) ProtoMessage() {}
 
 func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4848,7 +4767,7 @@ func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceRecord.ProtoReflect.Descriptor instead.
 func (*NamespaceRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *NamespaceRecord) GetNamespace() []byte {
@@ -4887,7 +4806,7 @@ type ClaimsRecord struct {
 
 func (x *ClaimsRecord) Reset() {
 	*x = ClaimsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4899,7 +4818,7 @@ func (x *ClaimsRecord) String() string {
 func (*ClaimsRecord) ProtoMessage() {}
 
 func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4912,7 +4831,7 @@ func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimsRecord.ProtoReflect.Descriptor instead.
 func (*ClaimsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ClaimsRecord) GetShard() uint32 {
@@ -4942,7 +4861,7 @@ type RequestsRecord struct {
 
 func (x *RequestsRecord) Reset() {
 	*x = RequestsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4954,7 +4873,7 @@ func (x *RequestsRecord) String() string {
 func (*RequestsRecord) ProtoMessage() {}
 
 func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4967,7 +4886,7 @@ func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestsRecord.ProtoReflect.Descriptor instead.
 func (*RequestsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RequestsRecord) GetRequestIds() []byte {
@@ -4995,7 +4914,7 @@ type SnapshotEnd struct {
 
 func (x *SnapshotEnd) Reset() {
 	*x = SnapshotEnd{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5007,7 +4926,7 @@ func (x *SnapshotEnd) String() string {
 func (*SnapshotEnd) ProtoMessage() {}
 
 func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5020,7 +4939,7 @@ func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotEnd.ProtoReflect.Descriptor instead.
 func (*SnapshotEnd) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SnapshotEnd) GetStateHash() []byte {
@@ -5045,7 +4964,7 @@ type NamespaceSelector struct {
 
 func (x *NamespaceSelector) Reset() {
 	*x = NamespaceSelector{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5057,7 +4976,7 @@ func (x *NamespaceSelector) String() string {
 func (*NamespaceSelector) ProtoMessage() {}
 
 func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5070,7 +4989,7 @@ func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceSelector.ProtoReflect.Descriptor instead.
 func (*NamespaceSelector) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *NamespaceSelector) GetTenant() string {
@@ -5113,7 +5032,7 @@ type PurgeNamespaces struct {
 
 func (x *PurgeNamespaces) Reset() {
 	*x = PurgeNamespaces{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5125,7 +5044,7 @@ func (x *PurgeNamespaces) String() string {
 func (*PurgeNamespaces) ProtoMessage() {}
 
 func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5138,7 +5057,7 @@ func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeNamespaces.ProtoReflect.Descriptor instead.
 func (*PurgeNamespaces) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PurgeNamespaces) GetSelector() *NamespaceSelector {
@@ -5192,7 +5111,7 @@ type PurgeRecord struct {
 
 func (x *PurgeRecord) Reset() {
 	*x = PurgeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[50]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5204,7 +5123,7 @@ func (x *PurgeRecord) String() string {
 func (*PurgeRecord) ProtoMessage() {}
 
 func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[50]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5217,7 +5136,7 @@ func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRecord.ProtoReflect.Descriptor instead.
 func (*PurgeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PurgeRecord) GetSelector() *NamespaceSelector {
@@ -5341,7 +5260,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x1d\n" +
 	"\n" +
 	"from_shard\x18\x03 \x01(\rR\tfromShard\x12\x19\n" +
-	"\bto_shard\x18\x04 \x01(\rR\atoShard\"\xe5\x04\n" +
+	"\bto_shard\x18\x04 \x01(\rR\atoShard\"\xb1\x04\n" +
 	"\x0eSessionCommand\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\fR\x04node\x12\x14\n" +
@@ -5355,10 +5274,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06commit\x18\n" +
 	" \x01(\v2\x1a.kvtier.v1.CommitMigrationH\x00R\x06commit\x121\n" +
 	"\x05abort\x18\v \x01(\v2\x19.kvtier.v1.AbortMigrationH\x00R\x05abort\x122\n" +
-	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOver\x122\n" +
-	"\x06mirror\x18\r \x01(\v2\x18.kvtier.v1.MirrorSessionH\x00R\x06mirrorB\b\n" +
-	"\x06change\"\x0f\n" +
-	"\rMirrorSession\"\x9d\x01\n" +
+	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOverB\b\n" +
+	"\x06change\"\x9d\x01\n" +
 	"\vOpenSession\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x126\n" +
 	"\tretention\x18\x02 \x01(\v2\x18.kvtier.v1.RetainSessionR\tretention\x12!\n" +
@@ -5377,11 +5294,9 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06unused\x18\x04 \x01(\bR\x06unused\"D\n" +
 	"\fCloseSession\x12\x16\n" +
 	"\x06forced\x18\x01 \x01(\bR\x06forced\x12\x1c\n" +
-	"\trequester\x18\x02 \x01(\tR\trequester\"\\\n" +
-	"\rRetainSession\x12\x1a\n" +
-	"\bpriority\x18\x01 \x01(\rR\bpriority\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x18\n" +
-	"\arefresh\x18\x03 \x01(\bR\arefresh\"\xe6\x01\n" +
+	"\trequester\x18\x02 \x01(\tR\trequester\"&\n" +
+	"\rRetainSession\x12\x15\n" +
+	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\"\xe6\x01\n" +
 	"\x10PrepareMigration\x12\x1c\n" +
 	"\tmigration\x18\x01 \x01(\fR\tmigration\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\fR\x06target\x12\x1c\n" +
@@ -5404,7 +5319,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x0eExpireSessions\x12\x1a\n" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12 \n" +
 	"\fused_unix_ms\x18\x02 \x03(\x03R\n" +
-	"usedUnixMs\"\xbb\x06\n" +
+	"usedUnixMs\"\xa3\x06\n" +
 	"\rSessionRecord\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x14\n" +
@@ -5431,8 +5346,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06pinned\x18\x14 \x01(\bR\x06pinned\x12%\n" +
 	"\x0emigration_pins\x18\x15 \x01(\bR\rmigrationPins\x12\x1f\n" +
 	"\vfirst_epoch\x18\x16 \x01(\x04R\n" +
-	"firstEpoch\x12\x16\n" +
-	"\x06mirror\x18\x17 \x01(\bR\x06mirror\"\xd7\x01\n" +
+	"firstEpoch\"\xd7\x01\n" +
 	"\vPlanOptions\x121\n" +
 	"\x15node_bytes_per_second\x18\x01 \x01(\x04R\x12nodeBytesPerSecond\x123\n" +
 	"\x16total_bytes_per_second\x18\x02 \x01(\x04R\x13totalBytesPerSecond\x12\x1f\n" +
@@ -5683,7 +5597,7 @@ func file_kvtier_v1_directory_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
+var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_kvtier_v1_directory_proto_goTypes = []any{
 	(NodeState)(0),            // 0: kvtier.v1.NodeState
 	(StopPhase)(0),            // 1: kvtier.v1.StopPhase
@@ -5709,44 +5623,43 @@ var file_kvtier_v1_directory_proto_goTypes = []any{
 	(*ClaimRepair)(nil),       // 21: kvtier.v1.ClaimRepair
 	(*DropClaims)(nil),        // 22: kvtier.v1.DropClaims
 	(*SessionCommand)(nil),    // 23: kvtier.v1.SessionCommand
-	(*MirrorSession)(nil),     // 24: kvtier.v1.MirrorSession
-	(*OpenSession)(nil),       // 25: kvtier.v1.OpenSession
-	(*SessionChain)(nil),      // 26: kvtier.v1.SessionChain
-	(*AppendSession)(nil),     // 27: kvtier.v1.AppendSession
-	(*CloseSession)(nil),      // 28: kvtier.v1.CloseSession
-	(*RetainSession)(nil),     // 29: kvtier.v1.RetainSession
-	(*PrepareMigration)(nil),  // 30: kvtier.v1.PrepareMigration
-	(*FreezeMigration)(nil),   // 31: kvtier.v1.FreezeMigration
-	(*CommitMigration)(nil),   // 32: kvtier.v1.CommitMigration
-	(*AbortMigration)(nil),    // 33: kvtier.v1.AbortMigration
-	(*TakeOver)(nil),          // 34: kvtier.v1.TakeOver
-	(*ExpireSessions)(nil),    // 35: kvtier.v1.ExpireSessions
-	(*SessionRecord)(nil),     // 36: kvtier.v1.SessionRecord
-	(*PlanOptions)(nil),       // 37: kvtier.v1.PlanOptions
-	(*PlanStep)(nil),          // 38: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),        // 39: kvtier.v1.PlanRecord
-	(*LeftBlocks)(nil),        // 40: kvtier.v1.LeftBlocks
-	(*StartPlan)(nil),         // 41: kvtier.v1.StartPlan
-	(*UpdatePlanSteps)(nil),   // 42: kvtier.v1.UpdatePlanSteps
-	(*StepResult)(nil),        // 43: kvtier.v1.StepResult
-	(*StartPlanRound)(nil),    // 44: kvtier.v1.StartPlanRound
-	(*SetPlanState)(nil),      // 45: kvtier.v1.SetPlanState
-	(*SetPlanOptions)(nil),    // 46: kvtier.v1.SetPlanOptions
-	(*UndrainNode)(nil),       // 47: kvtier.v1.UndrainNode
-	(*AppendAudit)(nil),       // 48: kvtier.v1.AppendAudit
-	(*AuditRecord)(nil),       // 49: kvtier.v1.AuditRecord
-	(*AuditRecords)(nil),      // 50: kvtier.v1.AuditRecords
-	(*DirectoryRecord)(nil),   // 51: kvtier.v1.DirectoryRecord
-	(*SnapshotHeader)(nil),    // 52: kvtier.v1.SnapshotHeader
-	(*NodeRecord)(nil),        // 53: kvtier.v1.NodeRecord
-	(*NamespaceRecord)(nil),   // 54: kvtier.v1.NamespaceRecord
-	(*ClaimsRecord)(nil),      // 55: kvtier.v1.ClaimsRecord
-	(*RequestsRecord)(nil),    // 56: kvtier.v1.RequestsRecord
-	(*SnapshotEnd)(nil),       // 57: kvtier.v1.SnapshotEnd
-	(*NamespaceSelector)(nil), // 58: kvtier.v1.NamespaceSelector
-	(*PurgeNamespaces)(nil),   // 59: kvtier.v1.PurgeNamespaces
-	(*PurgeRecord)(nil),       // 60: kvtier.v1.PurgeRecord
-	(Tier)(0),                 // 61: kvtier.v1.Tier
+	(*OpenSession)(nil),       // 24: kvtier.v1.OpenSession
+	(*SessionChain)(nil),      // 25: kvtier.v1.SessionChain
+	(*AppendSession)(nil),     // 26: kvtier.v1.AppendSession
+	(*CloseSession)(nil),      // 27: kvtier.v1.CloseSession
+	(*RetainSession)(nil),     // 28: kvtier.v1.RetainSession
+	(*PrepareMigration)(nil),  // 29: kvtier.v1.PrepareMigration
+	(*FreezeMigration)(nil),   // 30: kvtier.v1.FreezeMigration
+	(*CommitMigration)(nil),   // 31: kvtier.v1.CommitMigration
+	(*AbortMigration)(nil),    // 32: kvtier.v1.AbortMigration
+	(*TakeOver)(nil),          // 33: kvtier.v1.TakeOver
+	(*ExpireSessions)(nil),    // 34: kvtier.v1.ExpireSessions
+	(*SessionRecord)(nil),     // 35: kvtier.v1.SessionRecord
+	(*PlanOptions)(nil),       // 36: kvtier.v1.PlanOptions
+	(*PlanStep)(nil),          // 37: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),        // 38: kvtier.v1.PlanRecord
+	(*LeftBlocks)(nil),        // 39: kvtier.v1.LeftBlocks
+	(*StartPlan)(nil),         // 40: kvtier.v1.StartPlan
+	(*UpdatePlanSteps)(nil),   // 41: kvtier.v1.UpdatePlanSteps
+	(*StepResult)(nil),        // 42: kvtier.v1.StepResult
+	(*StartPlanRound)(nil),    // 43: kvtier.v1.StartPlanRound
+	(*SetPlanState)(nil),      // 44: kvtier.v1.SetPlanState
+	(*SetPlanOptions)(nil),    // 45: kvtier.v1.SetPlanOptions
+	(*UndrainNode)(nil),       // 46: kvtier.v1.UndrainNode
+	(*AppendAudit)(nil),       // 47: kvtier.v1.AppendAudit
+	(*AuditRecord)(nil),       // 48: kvtier.v1.AuditRecord
+	(*AuditRecords)(nil),      // 49: kvtier.v1.AuditRecords
+	(*DirectoryRecord)(nil),   // 50: kvtier.v1.DirectoryRecord
+	(*SnapshotHeader)(nil),    // 51: kvtier.v1.SnapshotHeader
+	(*NodeRecord)(nil),        // 52: kvtier.v1.NodeRecord
+	(*NamespaceRecord)(nil),   // 53: kvtier.v1.NamespaceRecord
+	(*ClaimsRecord)(nil),      // 54: kvtier.v1.ClaimsRecord
+	(*RequestsRecord)(nil),    // 55: kvtier.v1.RequestsRecord
+	(*SnapshotEnd)(nil),       // 56: kvtier.v1.SnapshotEnd
+	(*NamespaceSelector)(nil), // 57: kvtier.v1.NamespaceSelector
+	(*PurgeNamespaces)(nil),   // 58: kvtier.v1.PurgeNamespaces
+	(*PurgeRecord)(nil),       // 59: kvtier.v1.PurgeRecord
+	(Tier)(0),                 // 60: kvtier.v1.Tier
 }
 var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	13, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
@@ -5759,76 +5672,75 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	22, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
 	12, // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
 	23, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
-	35, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
-	41, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
-	42, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
-	44, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
-	45, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
-	47, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
-	48, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
-	46, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
-	59, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
+	34, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
+	40, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
+	41, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
+	43, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
+	44, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
+	46, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
+	47, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
+	45, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
+	58, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
 	11, // 19: kvtier.v1.DirectoryCommand.finalize_version:type_name -> kvtier.v1.FinalizeVersion
 	15, // 20: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
 	14, // 21: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
-	61, // 22: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
+	60, // 22: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
 	0,  // 23: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
 	1,  // 24: kvtier.v1.SetNodeState.stop_phase:type_name -> kvtier.v1.StopPhase
-	25, // 25: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
-	27, // 26: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
-	28, // 27: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
-	29, // 28: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
-	30, // 29: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
-	31, // 30: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
-	32, // 31: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
-	33, // 32: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
-	34, // 33: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
-	24, // 34: kvtier.v1.SessionCommand.mirror:type_name -> kvtier.v1.MirrorSession
-	29, // 35: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
-	26, // 36: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	61, // 37: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
-	26, // 38: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
-	2,  // 39: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
-	26, // 40: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
-	29, // 41: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	61, // 42: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
-	6,  // 43: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
-	7,  // 44: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
-	4,  // 45: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
-	37, // 46: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
-	38, // 47: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
-	5,  // 48: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
-	40, // 49: kvtier.v1.PlanRecord.left:type_name -> kvtier.v1.LeftBlocks
-	8,  // 50: kvtier.v1.LeftBlocks.cause:type_name -> kvtier.v1.LeftCause
-	39, // 51: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	43, // 52: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
-	7,  // 53: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	38, // 54: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
-	5,  // 55: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
-	40, // 56: kvtier.v1.SetPlanState.left:type_name -> kvtier.v1.LeftBlocks
-	37, // 57: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
-	49, // 58: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
-	52, // 59: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
-	53, // 60: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
-	54, // 61: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
-	55, // 62: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
-	56, // 63: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
-	57, // 64: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
-	36, // 65: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
-	39, // 66: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
-	50, // 67: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
-	60, // 68: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
-	13, // 69: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
-	0,  // 70: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	3,  // 71: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
-	1,  // 72: kvtier.v1.NodeRecord.stop_phase:type_name -> kvtier.v1.StopPhase
-	58, // 73: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
-	58, // 74: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
-	75, // [75:75] is the sub-list for method output_type
-	75, // [75:75] is the sub-list for method input_type
-	75, // [75:75] is the sub-list for extension type_name
-	75, // [75:75] is the sub-list for extension extendee
-	0,  // [0:75] is the sub-list for field type_name
+	24, // 25: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
+	26, // 26: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
+	27, // 27: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
+	28, // 28: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
+	29, // 29: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
+	30, // 30: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
+	31, // 31: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
+	32, // 32: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
+	33, // 33: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
+	28, // 34: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
+	25, // 35: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
+	60, // 36: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
+	25, // 37: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
+	2,  // 38: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
+	25, // 39: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
+	28, // 40: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
+	60, // 41: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
+	6,  // 42: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
+	7,  // 43: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
+	4,  // 44: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
+	36, // 45: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
+	37, // 46: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
+	5,  // 47: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
+	39, // 48: kvtier.v1.PlanRecord.left:type_name -> kvtier.v1.LeftBlocks
+	8,  // 49: kvtier.v1.LeftBlocks.cause:type_name -> kvtier.v1.LeftCause
+	38, // 50: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
+	42, // 51: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
+	7,  // 52: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
+	37, // 53: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	5,  // 54: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	39, // 55: kvtier.v1.SetPlanState.left:type_name -> kvtier.v1.LeftBlocks
+	36, // 56: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
+	48, // 57: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
+	51, // 58: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
+	52, // 59: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
+	53, // 60: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
+	54, // 61: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
+	55, // 62: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
+	56, // 63: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
+	35, // 64: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
+	38, // 65: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
+	49, // 66: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
+	59, // 67: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
+	13, // 68: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
+	0,  // 69: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
+	3,  // 70: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
+	1,  // 71: kvtier.v1.NodeRecord.stop_phase:type_name -> kvtier.v1.StopPhase
+	57, // 72: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
+	57, // 73: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
+	74, // [74:74] is the sub-list for method output_type
+	74, // [74:74] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_directory_proto_init() }
@@ -5869,9 +5781,8 @@ func file_kvtier_v1_directory_proto_init() {
 		(*SessionCommand_Commit)(nil),
 		(*SessionCommand_Abort)(nil),
 		(*SessionCommand_TakeOver)(nil),
-		(*SessionCommand_Mirror)(nil),
 	}
-	file_kvtier_v1_directory_proto_msgTypes[41].OneofWrappers = []any{
+	file_kvtier_v1_directory_proto_msgTypes[40].OneofWrappers = []any{
 		(*DirectoryRecord_Header)(nil),
 		(*DirectoryRecord_Node)(nil),
 		(*DirectoryRecord_Namespace)(nil),
@@ -5888,7 +5799,7 @@ func file_kvtier_v1_directory_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_directory_proto_rawDesc), len(file_kvtier_v1_directory_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   51,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

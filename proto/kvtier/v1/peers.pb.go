@@ -37,8 +37,6 @@ const (
 	CopyPurpose_COPY_PURPOSE_DRAIN CopyPurpose = 2
 	// The caller is about to evict the blocks. They keep their rank. Only valid within OfferBlocks.
 	CopyPurpose_COPY_PURPOSE_SPILL CopyPurpose = 3
-	// The receiver is the backup of a mirrored session. It protects the blocks while the session is in use.
-	CopyPurpose_COPY_PURPOSE_MIRROR CopyPurpose = 4
 )
 
 // Enum value maps for CopyPurpose.
@@ -48,14 +46,12 @@ var (
 		1: "COPY_PURPOSE_MIGRATION",
 		2: "COPY_PURPOSE_DRAIN",
 		3: "COPY_PURPOSE_SPILL",
-		4: "COPY_PURPOSE_MIRROR",
 	}
 	CopyPurpose_value = map[string]int32{
 		"COPY_PURPOSE_UNSPECIFIED": 0,
 		"COPY_PURPOSE_MIGRATION":   1,
 		"COPY_PURPOSE_DRAIN":       2,
 		"COPY_PURPOSE_SPILL":       3,
-		"COPY_PURPOSE_MIRROR":      4,
 	}
 )
 
@@ -1219,10 +1215,8 @@ type BlockSettings struct {
 	RefreshOnHit bool `protobuf:"varint,4,opt,name=refresh_on_hit,json=refreshOnHit,proto3" json:"refresh_on_hit,omitempty"`
 	// The part of ttl_seconds that has passed since the last refresh.
 	ElapsedSeconds uint32 `protobuf:"varint,6,opt,name=elapsed_seconds,json=elapsedSeconds,proto3" json:"elapsed_seconds,omitempty"`
-	// The block is one of the two copies of a mirrored session's block.
-	Mirrored      bool `protobuf:"varint,7,opt,name=mirrored,proto3" json:"mirrored,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *BlockSettings) Reset() {
@@ -1288,13 +1282,6 @@ func (x *BlockSettings) GetElapsedSeconds() uint32 {
 		return x.ElapsedSeconds
 	}
 	return 0
-}
-
-func (x *BlockSettings) GetMirrored() bool {
-	if x != nil {
-		return x.Mirrored
-	}
-	return false
 }
 
 // MergeBlockSettingsRequest is the request of PeerService.MergeBlockSettings.
@@ -2468,10 +2455,8 @@ type ListInstancesResponse struct {
 	Instances []*EngineInstance `protobuf:"bytes,1,rep,name=instances,proto3" json:"instances,omitempty"`
 	// Namespaces, 32 bytes each, of the tenant's engines that have sent PrivateHashes.
 	PrivateNamespaceIds [][]byte `protobuf:"bytes,2,rep,name=private_namespace_ids,json=privateNamespaceIds,proto3" json:"private_namespace_ids,omitempty"`
-	// Namespaces, 32 bytes each, of all the tenant's attached engines.
-	NamespaceIds  [][]byte `protobuf:"bytes,3,rep,name=namespace_ids,json=namespaceIds,proto3" json:"namespace_ids,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ListInstancesResponse) Reset() {
@@ -2514,13 +2499,6 @@ func (x *ListInstancesResponse) GetInstances() []*EngineInstance {
 func (x *ListInstancesResponse) GetPrivateNamespaceIds() [][]byte {
 	if x != nil {
 		return x.PrivateNamespaceIds
-	}
-	return nil
-}
-
-func (x *ListInstancesResponse) GetNamespaceIds() [][]byte {
-	if x != nil {
-		return x.NamespaceIds
 	}
 	return nil
 }
@@ -3802,7 +3780,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x04kept\x18\x01 \x03(\bR\x04kept\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\areasons\x18\x03 \x01(\fR\areasons\x12$\n" +
-	"\x0evictim_idle_ms\x18\x04 \x01(\x04R\fvictimIdleMs\"\xdc\x01\n" +
+	"\x0evictim_idle_ms\x18\x04 \x01(\x04R\fvictimIdleMs\"\xc0\x01\n" +
 	"\rBlockSettings\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1a\n" +
@@ -3810,8 +3788,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\vttl_seconds\x18\x03 \x01(\rR\n" +
 	"ttlSeconds\x12$\n" +
 	"\x0erefresh_on_hit\x18\x04 \x01(\bR\frefreshOnHit\x12'\n" +
-	"\x0felapsed_seconds\x18\x06 \x01(\rR\x0eelapsedSeconds\x12\x1a\n" +
-	"\bmirrored\x18\a \x01(\bR\bmirroredJ\x04\b\x05\x10\x06\"p\n" +
+	"\x0felapsed_seconds\x18\x06 \x01(\rR\x0eelapsedSecondsJ\x04\b\x05\x10\x06\"p\n" +
 	"\x19MergeBlockSettingsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x120\n" +
 	"\x06blocks\x18\x02 \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06blocks\"6\n" +
@@ -3881,11 +3858,10 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x14GetNodeStatusRequest\"D\n" +
 	"\x14ListInstancesRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
-	"\x05model\x18\x02 \x01(\tR\x05model\"\xa9\x01\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\"\x84\x01\n" +
 	"\x15ListInstancesResponse\x127\n" +
 	"\tinstances\x18\x01 \x03(\v2\x19.kvtier.v1.EngineInstanceR\tinstances\x122\n" +
-	"\x15private_namespace_ids\x18\x02 \x03(\fR\x13privateNamespaceIds\x12#\n" +
-	"\rnamespace_ids\x18\x03 \x03(\fR\fnamespaceIds\"\x19\n" +
+	"\x15private_namespace_ids\x18\x02 \x03(\fR\x13privateNamespaceIds\"\x19\n" +
 	"\x17ListLocalEnginesRequest\"Q\n" +
 	"\x18ListLocalEnginesResponse\x125\n" +
 	"\aengines\x18\x01 \x03(\v2\x1b.kvtier.v1.EngineNamespacesR\aengines\"\xd4\x01\n" +
@@ -3967,13 +3943,12 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x02at\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x02at\x12\x16\n" +
 	"\x06blocks\x18\x02 \x03(\x06R\x06blocks\x12\x16\n" +
 	"\x06tenant\x18\x03 \x01(\x06R\x06tenant\x121\n" +
-	"\arequest\x18\x04 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest*\x90\x01\n" +
+	"\arequest\x18\x04 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest*w\n" +
 	"\vCopyPurpose\x12\x1c\n" +
 	"\x18COPY_PURPOSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16COPY_PURPOSE_MIGRATION\x10\x01\x12\x16\n" +
 	"\x12COPY_PURPOSE_DRAIN\x10\x02\x12\x16\n" +
-	"\x12COPY_PURPOSE_SPILL\x10\x03\x12\x17\n" +
-	"\x13COPY_PURPOSE_MIRROR\x10\x042\x96\x16\n" +
+	"\x12COPY_PURPOSE_SPILL\x10\x032\xc2\x15\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -3989,8 +3964,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\vNotifyOwner\x12\x1d.kvtier.v1.NotifyOwnerRequest\x1a\x1e.kvtier.v1.NotifyOwnerResponse\x12X\n" +
 	"\x0fGetSessionUsage\x12!.kvtier.v1.GetSessionUsageRequest\x1a\".kvtier.v1.GetSessionUsageResponse\x12I\n" +
 	"\n" +
-	"GetSession\x12\x1c.kvtier.v1.GetSessionRequest\x1a\x1d.kvtier.v1.GetSessionResponse\x12R\n" +
-	"\rRetainSession\x12\x1f.kvtier.v1.RetainSessionRequest\x1a .kvtier.v1.RetainSessionResponse\x12L\n" +
+	"GetSession\x12\x1c.kvtier.v1.GetSessionRequest\x1a\x1d.kvtier.v1.GetSessionResponse\x12L\n" +
 	"\vHintSession\x12\x1d.kvtier.v1.HintSessionRequest\x1a\x1e.kvtier.v1.HintSessionResponse\x12L\n" +
 	"\x0eStartMigration\x12 .kvtier.v1.MigrateSessionRequest\x1a\x18.kvtier.v1.MigrationPlan\x12X\n" +
 	"\x0fCancelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponse\x12L\n" +
@@ -4098,27 +4072,25 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*NamespaceSelector)(nil),          // 67: kvtier.v1.NamespaceSelector
 	(*TraceRequest)(nil),               // 68: kvtier.v1.TraceRequest
 	(*GetSessionRequest)(nil),          // 69: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 70: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 71: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 72: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 73: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 74: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 75: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 76: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 77: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 78: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 79: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 80: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 81: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 82: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 83: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 84: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 85: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 86: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 87: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 88: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 89: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 90: kvtier.v1.ScrubPagesResponse
+	(*MigrateSessionRequest)(nil),      // 70: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 71: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 72: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 73: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 74: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 75: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 76: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 77: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 78: kvtier.v1.GetSessionResponse
+	(*MigrationPlan)(nil),              // 79: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 80: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 81: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 82: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 83: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 84: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 85: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 86: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 87: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 88: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	6,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
@@ -4165,63 +4137,61 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	25, // 41: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
 	27, // 42: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
 	69, // 43: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	70, // 44: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	49, // 45: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	71, // 46: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	72, // 47: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	29, // 48: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	30, // 49: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	32, // 50: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	34, // 51: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	73, // 52: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	35, // 53: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	74, // 54: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	75, // 55: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	38, // 56: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	76, // 57: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	53, // 58: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
-	47, // 59: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	51, // 60: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	77, // 61: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	78, // 62: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	36, // 63: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	41, // 64: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 65: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 66: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	8,  // 67: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	10, // 68: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	12, // 69: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	15, // 70: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	18, // 71: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	20, // 72: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	22, // 73: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	24, // 74: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	26, // 75: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	28, // 76: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	79, // 77: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	80, // 78: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	50, // 79: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	81, // 80: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	82, // 81: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	64, // 82: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	31, // 83: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	33, // 84: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	83, // 85: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	84, // 86: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	85, // 87: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	86, // 88: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	87, // 89: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	39, // 90: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	88, // 91: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	54, // 92: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
-	48, // 93: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	52, // 94: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	89, // 95: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	90, // 96: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	37, // 97: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	42, // 98: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	65, // [65:99] is the sub-list for method output_type
-	31, // [31:65] is the sub-list for method input_type
+	49, // 44: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	70, // 45: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	71, // 46: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	29, // 47: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	30, // 48: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	32, // 49: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	34, // 50: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	72, // 51: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	35, // 52: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	73, // 53: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	74, // 54: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	38, // 55: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	75, // 56: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	53, // 57: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
+	47, // 58: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	51, // 59: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	76, // 60: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	77, // 61: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	36, // 62: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	41, // 63: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 64: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 65: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	8,  // 66: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	10, // 67: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	12, // 68: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	15, // 69: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	18, // 70: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	20, // 71: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	22, // 72: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	24, // 73: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	26, // 74: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	28, // 75: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	78, // 76: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	50, // 77: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	79, // 78: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	80, // 79: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	64, // 80: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	31, // 81: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	33, // 82: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	81, // 83: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	82, // 84: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	83, // 85: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	84, // 86: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	85, // 87: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	39, // 88: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	86, // 89: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	54, // 90: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
+	48, // 91: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	52, // 92: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	87, // 93: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	88, // 94: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	37, // 95: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	42, // 96: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	64, // [64:97] is the sub-list for method output_type
+	31, // [31:64] is the sub-list for method input_type
 	31, // [31:31] is the sub-list for extension type_name
 	31, // [31:31] is the sub-list for extension extendee
 	0,  // [0:31] is the sub-list for field type_name

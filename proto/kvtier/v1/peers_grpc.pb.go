@@ -35,7 +35,6 @@ const (
 	PeerService_NotifyOwner_FullMethodName         = "/kvtier.v1.PeerService/NotifyOwner"
 	PeerService_GetSessionUsage_FullMethodName     = "/kvtier.v1.PeerService/GetSessionUsage"
 	PeerService_GetSession_FullMethodName          = "/kvtier.v1.PeerService/GetSession"
-	PeerService_RetainSession_FullMethodName       = "/kvtier.v1.PeerService/RetainSession"
 	PeerService_HintSession_FullMethodName         = "/kvtier.v1.PeerService/HintSession"
 	PeerService_StartMigration_FullMethodName      = "/kvtier.v1.PeerService/StartMigration"
 	PeerService_CancelMigration_FullMethodName     = "/kvtier.v1.PeerService/CancelMigration"
@@ -93,8 +92,6 @@ type PeerServiceClient interface {
 	GetSessionUsage(ctx context.Context, in *GetSessionUsageRequest, opts ...grpc.CallOption) (*GetSessionUsageResponse, error)
 	// GetSession is forwarded to the session's owner.
 	GetSession(ctx context.Context, in *GetSessionRequest, opts ...grpc.CallOption) (*GetSessionResponse, error)
-	// RetainSession is forwarded to the session's owner.
-	RetainSession(ctx context.Context, in *RetainSessionRequest, opts ...grpc.CallOption) (*RetainSessionResponse, error)
 	// HintSession passes a hint from the router API to the session's owner.
 	HintSession(ctx context.Context, in *HintSessionRequest, opts ...grpc.CallOption) (*HintSessionResponse, error)
 	// StartMigration makes the owner start a migration, or only plan it in a dry run. The target is a
@@ -272,16 +269,6 @@ func (c *peerServiceClient) GetSession(ctx context.Context, in *GetSessionReques
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetSessionResponse)
 	err := c.cc.Invoke(ctx, PeerService_GetSession_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerServiceClient) RetainSession(ctx context.Context, in *RetainSessionRequest, opts ...grpc.CallOption) (*RetainSessionResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RetainSessionResponse)
-	err := c.cc.Invoke(ctx, PeerService_RetainSession_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -523,8 +510,6 @@ type PeerServiceServer interface {
 	GetSessionUsage(context.Context, *GetSessionUsageRequest) (*GetSessionUsageResponse, error)
 	// GetSession is forwarded to the session's owner.
 	GetSession(context.Context, *GetSessionRequest) (*GetSessionResponse, error)
-	// RetainSession is forwarded to the session's owner.
-	RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error)
 	// HintSession passes a hint from the router API to the session's owner.
 	HintSession(context.Context, *HintSessionRequest) (*HintSessionResponse, error)
 	// StartMigration makes the owner start a migration, or only plan it in a dry run. The target is a
@@ -616,9 +601,6 @@ func (UnimplementedPeerServiceServer) GetSessionUsage(context.Context, *GetSessi
 }
 func (UnimplementedPeerServiceServer) GetSession(context.Context, *GetSessionRequest) (*GetSessionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetSession not implemented")
-}
-func (UnimplementedPeerServiceServer) RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RetainSession not implemented")
 }
 func (UnimplementedPeerServiceServer) HintSession(context.Context, *HintSessionRequest) (*HintSessionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method HintSession not implemented")
@@ -931,24 +913,6 @@ func _PeerService_GetSession_Handler(srv interface{}, ctx context.Context, dec f
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServiceServer).GetSession(ctx, req.(*GetSessionRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _PeerService_RetainSession_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RetainSessionRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServiceServer).RetainSession(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PeerService_RetainSession_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServiceServer).RetainSession(ctx, req.(*RetainSessionRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1371,10 +1335,6 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetSession",
 			Handler:    _PeerService_GetSession_Handler,
-		},
-		{
-			MethodName: "RetainSession",
-			Handler:    _PeerService_RetainSession_Handler,
 		},
 		{
 			MethodName: "HintSession",

@@ -110,8 +110,8 @@ type SessionInfo struct {
 	Blocks uint64 `protobuf:"varint,12,opt,name=blocks,proto3" json:"blocks,omitempty"`
 	// Tokens.
 	Tokens uint64 `protobuf:"varint,13,opt,name=tokens,proto3" json:"tokens,omitempty"`
-	// Retention.
-	Retention *Retention `protobuf:"bytes,14,opt,name=retention,proto3" json:"retention,omitempty"`
+	// Time after its last use at which the session expires. Absent: it never expires.
+	Ttl *durationpb.Duration `protobuf:"bytes,14,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// Time since it was used.
 	Idle *durationpb.Duration `protobuf:"bytes,15,opt,name=idle,proto3" json:"idle,omitempty"`
 	// When it was opened.
@@ -131,13 +131,9 @@ type SessionInfo struct {
 	Migration *MigrationProgress `protobuf:"bytes,23,opt,name=migration,proto3" json:"migration,omitempty"`
 	// MigrateSession, a drain or a rebalance placed the session on its owner. ELSEWHERE_MIGRATE does
 	// not move the session while that node is up and in service.
-	Pinned bool `protobuf:"varint,24,opt,name=pinned,proto3" json:"pinned,omitempty"`
-	// The backup node gets a copy of the pages too.
-	Mirror bool `protobuf:"varint,25,opt,name=mirror,proto3" json:"mirror,omitempty"`
-	// Trailing blocks that the backup node may lack. Only GetSession sets it, if the owner responds.
-	MirrorLagBlocks *uint64 `protobuf:"varint,26,opt,name=mirror_lag_blocks,json=mirrorLagBlocks,proto3,oneof" json:"mirror_lag_blocks,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	Pinned        bool `protobuf:"varint,24,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SessionInfo) Reset() {
@@ -261,9 +257,9 @@ func (x *SessionInfo) GetTokens() uint64 {
 	return 0
 }
 
-func (x *SessionInfo) GetRetention() *Retention {
+func (x *SessionInfo) GetTtl() *durationpb.Duration {
 	if x != nil {
-		return x.Retention
+		return x.Ttl
 	}
 	return nil
 }
@@ -329,20 +325,6 @@ func (x *SessionInfo) GetPinned() bool {
 		return x.Pinned
 	}
 	return false
-}
-
-func (x *SessionInfo) GetMirror() bool {
-	if x != nil {
-		return x.Mirror
-	}
-	return false
-}
-
-func (x *SessionInfo) GetMirrorLagBlocks() uint64 {
-	if x != nil && x.MirrorLagBlocks != nil {
-		return *x.MirrorLagBlocks
-	}
-	return 0
 }
 
 // TierUsage is an amount of data in one tier.
@@ -418,9 +400,9 @@ type OpenSessionRequest struct {
 	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Namespace id, 32 bytes, registered at this node.
 	NamespaceId []byte `protobuf:"bytes,3,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Absent: priority 0 without a TTL for a new session, and unchanged for an existing one.
-	// One with a lower priority does not replace the current one; RetainSession does.
-	Retention *Retention `protobuf:"bytes,4,opt,name=retention,proto3" json:"retention,omitempty"`
+	// Time after its last use at which the session expires: at least 1 ms, or 0 for never.
+	// Absent: a new session never expires, and an existing one keeps its TTL.
+	Ttl *durationpb.Duration `protobuf:"bytes,4,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The engine's copy of the chain, 32 bytes per block. If the nodes have lost theirs, a takeover
 	// uses the part that can be verified. Optional.
 	BlockHashes []byte `protobuf:"bytes,5,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
@@ -430,10 +412,7 @@ type OpenSessionRequest struct {
 	Requester string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
 	// If this call creates the session, pin it to this node. An engine that recreates a pinned
 	// session with another history sets it.
-	Pin bool `protobuf:"varint,9,opt,name=pin,proto3" json:"pin,omitempty"`
-	// Keep a second copy of the pages on the backup node, until the session is closed. The copy is best
-	// effort. False: unchanged.
-	Mirror        bool `protobuf:"varint,10,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	Pin           bool `protobuf:"varint,9,opt,name=pin,proto3" json:"pin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -489,9 +468,9 @@ func (x *OpenSessionRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *OpenSessionRequest) GetRetention() *Retention {
+func (x *OpenSessionRequest) GetTtl() *durationpb.Duration {
 	if x != nil {
-		return x.Retention
+		return x.Ttl
 	}
 	return nil
 }
@@ -520,13 +499,6 @@ func (x *OpenSessionRequest) GetRequester() string {
 func (x *OpenSessionRequest) GetPin() bool {
 	if x != nil {
 		return x.Pin
-	}
-	return false
-}
-
-func (x *OpenSessionRequest) GetMirror() bool {
-	if x != nil {
-		return x.Mirror
 	}
 	return false
 }
@@ -1144,117 +1116,6 @@ func (x *ListSessionsResponse) GetTotalSize() uint32 {
 	return 0
 }
 
-// RetainSessionRequest is the request for RetainSession.
-type RetainSessionRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Name.
-	Session string `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
-	// Tenant, for operators only. Other callers always use their own.
-	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// Retention.
-	Retention *Retention `protobuf:"bytes,3,opt,name=retention,proto3" json:"retention,omitempty"`
-	// The authenticated operator, if one specified the tenant. The receiving node overwrites any
-	// value from the client.
-	Requester     string `protobuf:"bytes,4,opt,name=requester,proto3" json:"requester,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RetainSessionRequest) Reset() {
-	*x = RetainSessionRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[11]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RetainSessionRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RetainSessionRequest) ProtoMessage() {}
-
-func (x *RetainSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[11]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RetainSessionRequest.ProtoReflect.Descriptor instead.
-func (*RetainSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{11}
-}
-
-func (x *RetainSessionRequest) GetSession() string {
-	if x != nil {
-		return x.Session
-	}
-	return ""
-}
-
-func (x *RetainSessionRequest) GetTenant() string {
-	if x != nil {
-		return x.Tenant
-	}
-	return ""
-}
-
-func (x *RetainSessionRequest) GetRetention() *Retention {
-	if x != nil {
-		return x.Retention
-	}
-	return nil
-}
-
-func (x *RetainSessionRequest) GetRequester() string {
-	if x != nil {
-		return x.Requester
-	}
-	return ""
-}
-
-// RetainSessionResponse is the response of RetainSession.
-type RetainSessionResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RetainSessionResponse) Reset() {
-	*x = RetainSessionResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RetainSessionResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RetainSessionResponse) ProtoMessage() {}
-
-func (x *RetainSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RetainSessionResponse.ProtoReflect.Descriptor instead.
-func (*RetainSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{12}
-}
-
 // CloseSessionRequest is the request for CloseSession.
 type CloseSessionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1272,7 +1133,7 @@ type CloseSessionRequest struct {
 
 func (x *CloseSessionRequest) Reset() {
 	*x = CloseSessionRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[13]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1145,7 @@ func (x *CloseSessionRequest) String() string {
 func (*CloseSessionRequest) ProtoMessage() {}
 
 func (x *CloseSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[13]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1158,7 @@ func (x *CloseSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSessionRequest.ProtoReflect.Descriptor instead.
 func (*CloseSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CloseSessionRequest) GetSession() string {
@@ -1337,7 +1198,7 @@ type CloseSessionResponse struct {
 
 func (x *CloseSessionResponse) Reset() {
 	*x = CloseSessionResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[14]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1349,7 +1210,7 @@ func (x *CloseSessionResponse) String() string {
 func (*CloseSessionResponse) ProtoMessage() {}
 
 func (x *CloseSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[14]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1362,7 +1223,7 @@ func (x *CloseSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSessionResponse.ProtoReflect.Descriptor instead.
 func (*CloseSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{12}
 }
 
 // MigrateSessionRequest is the request for MigrateSession.
@@ -1394,7 +1255,7 @@ type MigrateSessionRequest struct {
 
 func (x *MigrateSessionRequest) Reset() {
 	*x = MigrateSessionRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[15]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1406,7 +1267,7 @@ func (x *MigrateSessionRequest) String() string {
 func (*MigrateSessionRequest) ProtoMessage() {}
 
 func (x *MigrateSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[15]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1419,7 +1280,7 @@ func (x *MigrateSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrateSessionRequest.ProtoReflect.Descriptor instead.
 func (*MigrateSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *MigrateSessionRequest) GetSession() string {
@@ -1501,7 +1362,7 @@ type MigrateSessionResponse struct {
 
 func (x *MigrateSessionResponse) Reset() {
 	*x = MigrateSessionResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[16]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1513,7 +1374,7 @@ func (x *MigrateSessionResponse) String() string {
 func (*MigrateSessionResponse) ProtoMessage() {}
 
 func (x *MigrateSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[16]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1526,7 +1387,7 @@ func (x *MigrateSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrateSessionResponse.ProtoReflect.Descriptor instead.
 func (*MigrateSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *MigrateSessionResponse) GetMessage() isMigrateSessionResponse_Message {
@@ -1599,7 +1460,7 @@ type MigrationPlan struct {
 
 func (x *MigrationPlan) Reset() {
 	*x = MigrationPlan{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[17]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1611,7 +1472,7 @@ func (x *MigrationPlan) String() string {
 func (*MigrationPlan) ProtoMessage() {}
 
 func (x *MigrationPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[17]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1624,7 +1485,7 @@ func (x *MigrationPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrationPlan.ProtoReflect.Descriptor instead.
 func (*MigrationPlan) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *MigrationPlan) GetSession() *SessionInfo {
@@ -1726,7 +1587,7 @@ type MigrationProgress struct {
 
 func (x *MigrationProgress) Reset() {
 	*x = MigrationProgress{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[18]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1738,7 +1599,7 @@ func (x *MigrationProgress) String() string {
 func (*MigrationProgress) ProtoMessage() {}
 
 func (x *MigrationProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[18]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1751,7 +1612,7 @@ func (x *MigrationProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrationProgress.ProtoReflect.Descriptor instead.
 func (*MigrationProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MigrationProgress) GetState() string {
@@ -1860,7 +1721,7 @@ type CancelMigrationRequest struct {
 
 func (x *CancelMigrationRequest) Reset() {
 	*x = CancelMigrationRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[19]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1872,7 +1733,7 @@ func (x *CancelMigrationRequest) String() string {
 func (*CancelMigrationRequest) ProtoMessage() {}
 
 func (x *CancelMigrationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[19]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1885,7 +1746,7 @@ func (x *CancelMigrationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelMigrationRequest.ProtoReflect.Descriptor instead.
 func (*CancelMigrationRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CancelMigrationRequest) GetSession() string {
@@ -1918,7 +1779,7 @@ type CancelMigrationResponse struct {
 
 func (x *CancelMigrationResponse) Reset() {
 	*x = CancelMigrationResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[20]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1930,7 +1791,7 @@ func (x *CancelMigrationResponse) String() string {
 func (*CancelMigrationResponse) ProtoMessage() {}
 
 func (x *CancelMigrationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[20]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1943,14 +1804,14 @@ func (x *CancelMigrationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelMigrationResponse.ProtoReflect.Descriptor instead.
 func (*CancelMigrationResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{18}
 }
 
 var File_kvtier_v1_sessions_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
-	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\x82\a\n" +
+	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x9c\x06\n" +
 	"\vSessionInfo\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -1967,8 +1828,8 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\vtarget_name\x18\v \x01(\tR\n" +
 	"targetName\x12\x16\n" +
 	"\x06blocks\x18\f \x01(\x04R\x06blocks\x12\x16\n" +
-	"\x06tokens\x18\r \x01(\x04R\x06tokens\x122\n" +
-	"\tretention\x18\x0e \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12-\n" +
+	"\x06tokens\x18\r \x01(\x04R\x06tokens\x12+\n" +
+	"\x03ttl\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12-\n" +
 	"\x04idle\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\x04idle\x122\n" +
 	"\x06opened\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x06opened\x12\x1e\n" +
 	"\n" +
@@ -1981,25 +1842,20 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"ownerUsage\x12#\n" +
 	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x12:\n" +
 	"\tmigration\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\x12\x16\n" +
-	"\x06pinned\x18\x18 \x01(\bR\x06pinned\x12\x16\n" +
-	"\x06mirror\x18\x19 \x01(\bR\x06mirror\x12/\n" +
-	"\x11mirror_lag_blocks\x18\x1a \x01(\x04H\x00R\x0fmirrorLagBlocks\x88\x01\x01B\x14\n" +
-	"\x12_mirror_lag_blocks\"^\n" +
+	"\x06pinned\x18\x18 \x01(\bR\x06pinned\"^\n" +
 	"\tTierUsage\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xbc\x02\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\x9d\x02\n" +
 	"\x12OpenSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
-	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\x122\n" +
-	"\tretention\x18\x04 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12!\n" +
+	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\x12+\n" +
+	"\x03ttl\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12!\n" +
 	"\fblock_hashes\x18\x05 \x01(\fR\vblockHashes\x122\n" +
 	"\telsewhere\x18\x06 \x01(\x0e2\x14.kvtier.v1.ElsewhereR\telsewhere\x12\x1c\n" +
 	"\trequester\x18\b \x01(\tR\trequester\x12\x10\n" +
-	"\x03pin\x18\t \x01(\bR\x03pin\x12\x16\n" +
-	"\x06mirror\x18\n" +
-	" \x01(\bR\x06mirror\"\x87\x01\n" +
+	"\x03pin\x18\t \x01(\bR\x03pin\"\x87\x01\n" +
 	"\x13OpenSessionResponse\x120\n" +
 	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12\x1d\n" +
 	"\n" +
@@ -2050,13 +1906,7 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\bsessions\x18\x01 \x03(\v2\x16.kvtier.v1.SessionInfoR\bsessions\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x1d\n" +
 	"\n" +
-	"total_size\x18\x03 \x01(\rR\ttotalSize\"\x9a\x01\n" +
-	"\x14RetainSessionRequest\x12\x18\n" +
-	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
-	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x122\n" +
-	"\tretention\x18\x03 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12\x1c\n" +
-	"\trequester\x18\x04 \x01(\tR\trequester\"\x17\n" +
-	"\x15RetainSessionResponse\"}\n" +
+	"total_size\x18\x03 \x01(\rR\ttotalSize\"}\n" +
 	"\x13CloseSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x16\n" +
@@ -2114,14 +1964,13 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\tElsewhere\x12\x19\n" +
 	"\x15ELSEWHERE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10ELSEWHERE_REFUSE\x10\x01\x12\x15\n" +
-	"\x11ELSEWHERE_MIGRATE\x10\x022\xa7\x05\n" +
+	"\x11ELSEWHERE_MIGRATE\x10\x022\xd3\x04\n" +
 	"\x0fSessionsService\x12L\n" +
 	"\vOpenSession\x12\x1d.kvtier.v1.OpenSessionRequest\x1a\x1e.kvtier.v1.OpenSessionResponse\x12R\n" +
 	"\rAppendSession\x12\x1f.kvtier.v1.AppendSessionRequest\x1a .kvtier.v1.AppendSessionResponse\x12I\n" +
 	"\n" +
 	"GetSession\x12\x1c.kvtier.v1.GetSessionRequest\x1a\x1d.kvtier.v1.GetSessionResponse\x12O\n" +
-	"\fListSessions\x12\x1e.kvtier.v1.ListSessionsRequest\x1a\x1f.kvtier.v1.ListSessionsResponse\x12R\n" +
-	"\rRetainSession\x12\x1f.kvtier.v1.RetainSessionRequest\x1a .kvtier.v1.RetainSessionResponse\x12O\n" +
+	"\fListSessions\x12\x1e.kvtier.v1.ListSessionsRequest\x1a\x1f.kvtier.v1.ListSessionsResponse\x12O\n" +
 	"\fCloseSession\x12\x1e.kvtier.v1.CloseSessionRequest\x1a\x1f.kvtier.v1.CloseSessionResponse\x12W\n" +
 	"\x0eMigrateSession\x12 .kvtier.v1.MigrateSessionRequest\x1a!.kvtier.v1.MigrateSessionResponse0\x01\x12X\n" +
 	"\x0fCancelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
@@ -2139,7 +1988,7 @@ func file_kvtier_v1_sessions_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_sessions_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_sessions_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_kvtier_v1_sessions_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_kvtier_v1_sessions_proto_goTypes = []any{
 	(Elsewhere)(0),                  // 0: kvtier.v1.Elsewhere
 	(*SessionInfo)(nil),             // 1: kvtier.v1.SessionInfo
@@ -2153,69 +2002,63 @@ var file_kvtier_v1_sessions_proto_goTypes = []any{
 	(*BlockRange)(nil),              // 9: kvtier.v1.BlockRange
 	(*ListSessionsRequest)(nil),     // 10: kvtier.v1.ListSessionsRequest
 	(*ListSessionsResponse)(nil),    // 11: kvtier.v1.ListSessionsResponse
-	(*RetainSessionRequest)(nil),    // 12: kvtier.v1.RetainSessionRequest
-	(*RetainSessionResponse)(nil),   // 13: kvtier.v1.RetainSessionResponse
-	(*CloseSessionRequest)(nil),     // 14: kvtier.v1.CloseSessionRequest
-	(*CloseSessionResponse)(nil),    // 15: kvtier.v1.CloseSessionResponse
-	(*MigrateSessionRequest)(nil),   // 16: kvtier.v1.MigrateSessionRequest
-	(*MigrateSessionResponse)(nil),  // 17: kvtier.v1.MigrateSessionResponse
-	(*MigrationPlan)(nil),           // 18: kvtier.v1.MigrationPlan
-	(*MigrationProgress)(nil),       // 19: kvtier.v1.MigrationProgress
-	(*CancelMigrationRequest)(nil),  // 20: kvtier.v1.CancelMigrationRequest
-	(*CancelMigrationResponse)(nil), // 21: kvtier.v1.CancelMigrationResponse
-	(SessionState)(0),               // 22: kvtier.v1.SessionState
-	(*Retention)(nil),               // 23: kvtier.v1.Retention
-	(*durationpb.Duration)(nil),     // 24: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),   // 25: google.protobuf.Timestamp
-	(Tier)(0),                       // 26: kvtier.v1.Tier
+	(*CloseSessionRequest)(nil),     // 12: kvtier.v1.CloseSessionRequest
+	(*CloseSessionResponse)(nil),    // 13: kvtier.v1.CloseSessionResponse
+	(*MigrateSessionRequest)(nil),   // 14: kvtier.v1.MigrateSessionRequest
+	(*MigrateSessionResponse)(nil),  // 15: kvtier.v1.MigrateSessionResponse
+	(*MigrationPlan)(nil),           // 16: kvtier.v1.MigrationPlan
+	(*MigrationProgress)(nil),       // 17: kvtier.v1.MigrationProgress
+	(*CancelMigrationRequest)(nil),  // 18: kvtier.v1.CancelMigrationRequest
+	(*CancelMigrationResponse)(nil), // 19: kvtier.v1.CancelMigrationResponse
+	(SessionState)(0),               // 20: kvtier.v1.SessionState
+	(*durationpb.Duration)(nil),     // 21: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),   // 22: google.protobuf.Timestamp
+	(Tier)(0),                       // 23: kvtier.v1.Tier
 }
 var file_kvtier_v1_sessions_proto_depIdxs = []int32{
-	22, // 0: kvtier.v1.SessionInfo.state:type_name -> kvtier.v1.SessionState
-	23, // 1: kvtier.v1.SessionInfo.retention:type_name -> kvtier.v1.Retention
-	24, // 2: kvtier.v1.SessionInfo.idle:type_name -> google.protobuf.Duration
-	25, // 3: kvtier.v1.SessionInfo.opened:type_name -> google.protobuf.Timestamp
+	20, // 0: kvtier.v1.SessionInfo.state:type_name -> kvtier.v1.SessionState
+	21, // 1: kvtier.v1.SessionInfo.ttl:type_name -> google.protobuf.Duration
+	21, // 2: kvtier.v1.SessionInfo.idle:type_name -> google.protobuf.Duration
+	22, // 3: kvtier.v1.SessionInfo.opened:type_name -> google.protobuf.Timestamp
 	2,  // 4: kvtier.v1.SessionInfo.owner_usage:type_name -> kvtier.v1.TierUsage
-	19, // 5: kvtier.v1.SessionInfo.migration:type_name -> kvtier.v1.MigrationProgress
-	26, // 6: kvtier.v1.TierUsage.tier:type_name -> kvtier.v1.Tier
-	23, // 7: kvtier.v1.OpenSessionRequest.retention:type_name -> kvtier.v1.Retention
+	17, // 5: kvtier.v1.SessionInfo.migration:type_name -> kvtier.v1.MigrationProgress
+	23, // 6: kvtier.v1.TierUsage.tier:type_name -> kvtier.v1.Tier
+	21, // 7: kvtier.v1.OpenSessionRequest.ttl:type_name -> google.protobuf.Duration
 	0,  // 8: kvtier.v1.OpenSessionRequest.elsewhere:type_name -> kvtier.v1.Elsewhere
 	1,  // 9: kvtier.v1.OpenSessionResponse.session:type_name -> kvtier.v1.SessionInfo
 	1,  // 10: kvtier.v1.GetSessionResponse.session:type_name -> kvtier.v1.SessionInfo
 	9,  // 11: kvtier.v1.GetSessionResponse.ranges:type_name -> kvtier.v1.BlockRange
-	22, // 12: kvtier.v1.ListSessionsRequest.state:type_name -> kvtier.v1.SessionState
-	24, // 13: kvtier.v1.ListSessionsRequest.idle:type_name -> google.protobuf.Duration
+	20, // 12: kvtier.v1.ListSessionsRequest.state:type_name -> kvtier.v1.SessionState
+	21, // 13: kvtier.v1.ListSessionsRequest.idle:type_name -> google.protobuf.Duration
 	1,  // 14: kvtier.v1.ListSessionsResponse.sessions:type_name -> kvtier.v1.SessionInfo
-	23, // 15: kvtier.v1.RetainSessionRequest.retention:type_name -> kvtier.v1.Retention
-	24, // 16: kvtier.v1.MigrateSessionRequest.deadline:type_name -> google.protobuf.Duration
-	26, // 17: kvtier.v1.MigrateSessionRequest.tier:type_name -> kvtier.v1.Tier
-	18, // 18: kvtier.v1.MigrateSessionResponse.plan:type_name -> kvtier.v1.MigrationPlan
-	19, // 19: kvtier.v1.MigrateSessionResponse.progress:type_name -> kvtier.v1.MigrationProgress
-	1,  // 20: kvtier.v1.MigrationPlan.session:type_name -> kvtier.v1.SessionInfo
-	24, // 21: kvtier.v1.MigrationPlan.copy_time:type_name -> google.protobuf.Duration
-	24, // 22: kvtier.v1.MigrationPlan.recompute_time:type_name -> google.protobuf.Duration
-	24, // 23: kvtier.v1.MigrationProgress.time_remaining:type_name -> google.protobuf.Duration
-	24, // 24: kvtier.v1.MigrationProgress.pause:type_name -> google.protobuf.Duration
-	3,  // 25: kvtier.v1.SessionsService.OpenSession:input_type -> kvtier.v1.OpenSessionRequest
-	5,  // 26: kvtier.v1.SessionsService.AppendSession:input_type -> kvtier.v1.AppendSessionRequest
-	7,  // 27: kvtier.v1.SessionsService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	10, // 28: kvtier.v1.SessionsService.ListSessions:input_type -> kvtier.v1.ListSessionsRequest
-	12, // 29: kvtier.v1.SessionsService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	14, // 30: kvtier.v1.SessionsService.CloseSession:input_type -> kvtier.v1.CloseSessionRequest
-	16, // 31: kvtier.v1.SessionsService.MigrateSession:input_type -> kvtier.v1.MigrateSessionRequest
-	20, // 32: kvtier.v1.SessionsService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	4,  // 33: kvtier.v1.SessionsService.OpenSession:output_type -> kvtier.v1.OpenSessionResponse
-	6,  // 34: kvtier.v1.SessionsService.AppendSession:output_type -> kvtier.v1.AppendSessionResponse
-	8,  // 35: kvtier.v1.SessionsService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	11, // 36: kvtier.v1.SessionsService.ListSessions:output_type -> kvtier.v1.ListSessionsResponse
-	13, // 37: kvtier.v1.SessionsService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	15, // 38: kvtier.v1.SessionsService.CloseSession:output_type -> kvtier.v1.CloseSessionResponse
-	17, // 39: kvtier.v1.SessionsService.MigrateSession:output_type -> kvtier.v1.MigrateSessionResponse
-	21, // 40: kvtier.v1.SessionsService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	33, // [33:41] is the sub-list for method output_type
-	25, // [25:33] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	21, // 15: kvtier.v1.MigrateSessionRequest.deadline:type_name -> google.protobuf.Duration
+	23, // 16: kvtier.v1.MigrateSessionRequest.tier:type_name -> kvtier.v1.Tier
+	16, // 17: kvtier.v1.MigrateSessionResponse.plan:type_name -> kvtier.v1.MigrationPlan
+	17, // 18: kvtier.v1.MigrateSessionResponse.progress:type_name -> kvtier.v1.MigrationProgress
+	1,  // 19: kvtier.v1.MigrationPlan.session:type_name -> kvtier.v1.SessionInfo
+	21, // 20: kvtier.v1.MigrationPlan.copy_time:type_name -> google.protobuf.Duration
+	21, // 21: kvtier.v1.MigrationPlan.recompute_time:type_name -> google.protobuf.Duration
+	21, // 22: kvtier.v1.MigrationProgress.time_remaining:type_name -> google.protobuf.Duration
+	21, // 23: kvtier.v1.MigrationProgress.pause:type_name -> google.protobuf.Duration
+	3,  // 24: kvtier.v1.SessionsService.OpenSession:input_type -> kvtier.v1.OpenSessionRequest
+	5,  // 25: kvtier.v1.SessionsService.AppendSession:input_type -> kvtier.v1.AppendSessionRequest
+	7,  // 26: kvtier.v1.SessionsService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	10, // 27: kvtier.v1.SessionsService.ListSessions:input_type -> kvtier.v1.ListSessionsRequest
+	12, // 28: kvtier.v1.SessionsService.CloseSession:input_type -> kvtier.v1.CloseSessionRequest
+	14, // 29: kvtier.v1.SessionsService.MigrateSession:input_type -> kvtier.v1.MigrateSessionRequest
+	18, // 30: kvtier.v1.SessionsService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	4,  // 31: kvtier.v1.SessionsService.OpenSession:output_type -> kvtier.v1.OpenSessionResponse
+	6,  // 32: kvtier.v1.SessionsService.AppendSession:output_type -> kvtier.v1.AppendSessionResponse
+	8,  // 33: kvtier.v1.SessionsService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	11, // 34: kvtier.v1.SessionsService.ListSessions:output_type -> kvtier.v1.ListSessionsResponse
+	13, // 35: kvtier.v1.SessionsService.CloseSession:output_type -> kvtier.v1.CloseSessionResponse
+	15, // 36: kvtier.v1.SessionsService.MigrateSession:output_type -> kvtier.v1.MigrateSessionResponse
+	19, // 37: kvtier.v1.SessionsService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	31, // [31:38] is the sub-list for method output_type
+	24, // [24:31] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_sessions_proto_init() }
@@ -2224,10 +2067,8 @@ func file_kvtier_v1_sessions_proto_init() {
 		return
 	}
 	file_kvtier_v1_directory_proto_init()
-	file_kvtier_v1_pages_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_sessions_proto_msgTypes[0].OneofWrappers = []any{}
-	file_kvtier_v1_sessions_proto_msgTypes[16].OneofWrappers = []any{
+	file_kvtier_v1_sessions_proto_msgTypes[14].OneofWrappers = []any{
 		(*MigrateSessionResponse_Plan)(nil),
 		(*MigrateSessionResponse_Progress)(nil),
 	}
@@ -2237,7 +2078,7 @@ func file_kvtier_v1_sessions_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_sessions_proto_rawDesc), len(file_kvtier_v1_sessions_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   21,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

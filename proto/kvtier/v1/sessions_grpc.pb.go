@@ -27,7 +27,6 @@ const (
 	SessionsService_AppendSession_FullMethodName   = "/kvtier.v1.SessionsService/AppendSession"
 	SessionsService_GetSession_FullMethodName      = "/kvtier.v1.SessionsService/GetSession"
 	SessionsService_ListSessions_FullMethodName    = "/kvtier.v1.SessionsService/ListSessions"
-	SessionsService_RetainSession_FullMethodName   = "/kvtier.v1.SessionsService/RetainSession"
 	SessionsService_CloseSession_FullMethodName    = "/kvtier.v1.SessionsService/CloseSession"
 	SessionsService_MigrateSession_FullMethodName  = "/kvtier.v1.SessionsService/MigrateSession"
 	SessionsService_CancelMigration_FullMethodName = "/kvtier.v1.SessionsService/CancelMigration"
@@ -54,8 +53,6 @@ type SessionsServiceClient interface {
 	GetSession(ctx context.Context, in *GetSessionRequest, opts ...grpc.CallOption) (*GetSessionResponse, error)
 	// ListSessions lists sessions by tenant and name, with pagination.
 	ListSessions(ctx context.Context, in *ListSessionsRequest, opts ...grpc.CallOption) (*ListSessionsResponse, error)
-	// RetainSession sets the retention of a session's blocks.
-	RetainSession(ctx context.Context, in *RetainSessionRequest, opts ...grpc.CallOption) (*RetainSessionResponse, error)
 	// CloseSession ends a session. Its blocks remain as ordinary cache entries. Idempotent.
 	CloseSession(ctx context.Context, in *CloseSessionRequest, opts ...grpc.CallOption) (*CloseSessionResponse, error)
 	// MigrateSession migrates a session and streams progress. The migration continues if the caller
@@ -107,16 +104,6 @@ func (c *sessionsServiceClient) ListSessions(ctx context.Context, in *ListSessio
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListSessionsResponse)
 	err := c.cc.Invoke(ctx, SessionsService_ListSessions_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *sessionsServiceClient) RetainSession(ctx context.Context, in *RetainSessionRequest, opts ...grpc.CallOption) (*RetainSessionResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RetainSessionResponse)
-	err := c.cc.Invoke(ctx, SessionsService_RetainSession_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -183,8 +170,6 @@ type SessionsServiceServer interface {
 	GetSession(context.Context, *GetSessionRequest) (*GetSessionResponse, error)
 	// ListSessions lists sessions by tenant and name, with pagination.
 	ListSessions(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error)
-	// RetainSession sets the retention of a session's blocks.
-	RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error)
 	// CloseSession ends a session. Its blocks remain as ordinary cache entries. Idempotent.
 	CloseSession(context.Context, *CloseSessionRequest) (*CloseSessionResponse, error)
 	// MigrateSession migrates a session and streams progress. The migration continues if the caller
@@ -213,9 +198,6 @@ func (UnimplementedSessionsServiceServer) GetSession(context.Context, *GetSessio
 }
 func (UnimplementedSessionsServiceServer) ListSessions(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSessions not implemented")
-}
-func (UnimplementedSessionsServiceServer) RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RetainSession not implemented")
 }
 func (UnimplementedSessionsServiceServer) CloseSession(context.Context, *CloseSessionRequest) (*CloseSessionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CloseSession not implemented")
@@ -319,24 +301,6 @@ func _SessionsService_ListSessions_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
-func _SessionsService_RetainSession_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RetainSessionRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(SessionsServiceServer).RetainSession(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: SessionsService_RetainSession_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(SessionsServiceServer).RetainSession(ctx, req.(*RetainSessionRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _SessionsService_CloseSession_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CloseSessionRequest)
 	if err := dec(in); err != nil {
@@ -406,10 +370,6 @@ var SessionsService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListSessions",
 			Handler:    _SessionsService_ListSessions_Handler,
-		},
-		{
-			MethodName: "RetainSession",
-			Handler:    _SessionsService_RetainSession_Handler,
 		},
 		{
 			MethodName: "CloseSession",

@@ -188,8 +188,7 @@ func (api *API) ListInstances(req *kvtierv1.ListInstancesRequest) *kvtierv1.List
 	slices.SortFunc(all, func(a, b *instance) int { return cmp.Compare(a.GetId(), b.GetId()) })
 	return &kvtierv1.ListInstancesResponse{
 		Instances:           all[:min(len(all), maxInstances)],
-		PrivateNamespaceIds: api.attachments.Namespaces(req.GetTenant(), true /* privateOnly */),
-		NamespaceIds:        api.attachments.Namespaces(req.GetTenant(), false /* privateOnly */),
+		PrivateNamespaceIds: api.attachments.PrivateNamespaces(req.GetTenant()),
 	}
 }
 

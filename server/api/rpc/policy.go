@@ -53,7 +53,6 @@ var rules = map[string]rule{
 	"/kvtier.v1.SessionsService/AppendSession":   {permission: auth.WriteTenant},
 	"/kvtier.v1.SessionsService/GetSession":      {permission: auth.ReadTenant},
 	"/kvtier.v1.SessionsService/ListSessions":    {permission: auth.ReadTenant},
-	"/kvtier.v1.SessionsService/RetainSession":   {permission: auth.WriteTenant},
 	"/kvtier.v1.SessionsService/CloseSession":    {permission: auth.WriteTenant},
 	"/kvtier.v1.SessionsService/MigrateSession":  {permission: auth.ReadTenant}, // WriteTenant unless it is a dry run
 	"/kvtier.v1.SessionsService/CancelMigration": {permission: auth.WriteTenant},
@@ -202,8 +201,6 @@ func bindSessionRequest(caller auth.Caller, m sessionRequest) error {
 		}
 
 	// An engine's routine calls are not audited.
-	case *kvtierv1.RetainSessionRequest:
-		audited = adminNamesTenant
 	case *kvtierv1.CloseSessionRequest:
 		audited = adminNamesTenant || m.GetForced()
 	}

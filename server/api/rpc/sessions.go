@@ -60,14 +60,6 @@ func (s *sessionsService) ListSessions(
 	return s.sessions.List(ctx, m)
 }
 
-// RetainSession sets a session's retention.
-func (s *sessionsService) RetainSession(
-	ctx context.Context,
-	m *kvtierv1.RetainSessionRequest,
-) (*kvtierv1.RetainSessionResponse, error) {
-	return s.sessions.Retain(ctx, m)
-}
-
 // CloseSession closes a session.
 func (s *sessionsService) CloseSession(
 	ctx context.Context,

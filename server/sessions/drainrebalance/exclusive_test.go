@@ -203,11 +203,10 @@ func (e *exclusiveCluster) testPromise() {
 	e.expectHit(e.b, heldBlocks)
 }
 
-// Unlike a plain session, one with a priority keeps its pages on the node.
+// A priority keeps the pages on the node, so that a migration finds them.
 func (e *exclusiveCluster) testSession() {
 	ctx := e.T.Context()
 	open := &kvtierv1.OpenSessionRequest{Session: "s", Tenant: "t", NamespaceId: e.NamespaceID[:]}
-	open.Retention = &kvtierv1.Retention{Priority: 1}
 	if _, err := e.a.sessionService.Open(ctx, open); err != nil {
 		e.T.Fatal(err)
 	}
@@ -215,6 +214,10 @@ func (e *exclusiveCluster) testSession() {
 		Session: "s", Tenant: "t", BlockHashes: paging.PackHashes(chain(1, heldBlocks)),
 	}
 	if _, err := e.a.sessionService.Append(ctx, blocks); err != nil {
+		e.T.Fatal(err)
+	}
+	retention := paging.Retention{Priority: 1}
+	if _, err := e.a.Tiers.Retain(e.NamespaceID, chain(1, heldBlocks), retention, tier.RetainRaise); err != nil {
 		e.T.Fatal(err)
 	}
 	e.mark()

@@ -6,7 +6,6 @@ import (
 	"math"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -249,17 +248,13 @@ func TestDrainedBlocksKeepTheirAge(t *testing.T) {
 	})
 }
 
-// Rank goes before age, on both sides. A session's pages arrive with its priority, or with a higher one of their own.
+// Rank goes before age, on both sides. A session's pages arrive with their priorities.
 func TestDrainRespectsPriorities(t *testing.T) {
 	fullClusters["RAM"].run(t, 2, func(t *testing.T, tc *testCluster) {
 		peer, drained := tc.Nodes[0], tc.Nodes[1]
 		peer.Cluster.SetSpillBandwidth(0)
 		drained.createSession("a", 1, 100)
-		if _, err := drained.sessionService.Retain(t.Context(), &kvtierv1.RetainSessionRequest{
-			Tenant: "t", Session: "a", Retention: &kvtierv1.Retention{Priority: 20},
-		}); err != nil {
-			t.Fatal(err)
-		}
+		drained.Tiers.Retain(tc.NamespaceID, chain(1, 100), paging.Retention{Priority: 20}, tier.RetainReplace)
 		drained.Tiers.Retain(tc.NamespaceID, chain(1, 1), paging.Retention{Priority: 90}, tier.RetainReplace)
 		peer.put(2, 256)
 		peer.Tiers.Retain(tc.NamespaceID, chain(2, 256), paging.Retention{Priority: 10}, tier.RetainReplace)
@@ -336,30 +331,4 @@ func TestDrainFailsWithoutReachablePeers(t *testing.T) {
 		peer.Crash()
 		checkLeft(t, drained.waitForPlanState(id, planFailed), leftUnreachable, 100)
 	})
-}
-
-// After a drain of its owner, a mirrored session has two copies, or the result says otherwise.
-func TestDrainOfAMirroredSession(t *testing.T) {
-	t.Parallel()
-	for _, nodes := range []int{2, 3} {
-		withCluster(t, nodes, func(t *testing.T, tc *testCluster) {
-			drained := tc.Follower()
-			if _, err := drained.sessionService.Open(t.Context(), &kvtierv1.OpenSessionRequest{
-				Session: "a", Tenant: "t", NamespaceId: tc.NamespaceID[:], Mirror: true,
-			}); err != nil {
-				t.Fatal(err)
-			}
-			drained.createSession("a", 1, 100)
-
-			p := drained.waitForPlanState(drained.startDrain(drained, nil), planDone)
-			for _, m := range tc.Running(drained) {
-				if n := m.countHeld(1, 100); n != 100 {
-					t.Errorf("node %d of %d has %d of 100 blocks", m.Index, nodes, n)
-				}
-			}
-			if strings.Contains(p.GetReason(), "1 mirrored session may lack a second copy") != (nodes == 2) {
-				t.Errorf("with %d nodes, the drain reports %q", nodes, p.GetReason())
-			}
-		})
-	}
 }

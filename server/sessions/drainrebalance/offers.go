@@ -139,7 +139,7 @@ func makeBatches(finder *replicaFinder, blocks []unreplicatedBlock, limitBytes i
 // batchBytes returns the size of an offer that suits the rate limit.
 func (e *evacuation) batchBytes() int64 { return e.r.cluster.RateLimiter().ChunkBytes(maxBatchBytes) }
 
-// offerSessions offers the pages of the sessions that are in use or have a priority to their new owners.
+// offerSessions offers the pages of the sessions that are in use to their new owners.
 func (e *evacuation) offerSessions(ctx context.Context) {
 	finder := e.r.newReplicaFinder()
 	moved := e.movedSessions(finder)
@@ -148,21 +148,14 @@ func (e *evacuation) offerSessions(ctx context.Context) {
 	defer cancel()
 
 	// Each session is one group. Its blocks are listed only in its turn, which bounds the memory.
-	offered := 0
 	e.offerAll(offerCtx, finder, func(yield func([]unreplicatedBlock) bool) {
 		for _, rec := range moved {
 			blocks := e.blocksOfSession(offerCtx, finder, rec)
 			if !yield(blocks) {
 				return
 			}
-			offered++
 		}
 	})
-
-	// The new owners got the sessions before these pages, so apply each session's retention again.
-	for _, rec := range moved[:offered] {
-		e.r.cfg.Sessions.SendRetention(ctx, rec)
-	}
 }
 
 // movedSessions returns the sessions whose pages should follow them, the most recently used first.
@@ -174,13 +167,8 @@ func (e *evacuation) movedSessions(finder *replicaFinder) (moved []*dirstate.Ses
 	e.r.eachSession(func(rec *dirstate.Session, _ int64) {
 		_, wasHere := slices.BinarySearch(e.sessions, rec.GetSession())
 		hasMoved := wasHere && finder.up[toNodeID(rec.GetOwner())]
-		if !hasMoved {
-			return
-		}
-
 		isHot := rec.GetUsedUnixMs() >= hotSince
-		hasPriority := rec.GetRetention().GetPriority() > 0
-		if isHot || hasPriority {
+		if hasMoved && isHot {
 			moved = append(moved, rec)
 		}
 	})

@@ -94,7 +94,7 @@ func TestDrainLeavesLowValueBlocks(t *testing.T) {
 		drained := tc.Follower()
 		other := tc.Running(drained)[0]
 		drained.put(1, 10)
-		if _, err := drained.Tiers.LowerChain(tc.NamespaceID, chain(1, 10), 0); err != nil {
+		if _, err := drained.Tiers.LowerChain(tc.NamespaceID, chain(1, 10)); err != nil {
 			t.Fatal(err)
 		}
 		checkLeft(t, other.waitForPlanState(other.startDrain(drained, nil), planDone), leftLowValue, 10)

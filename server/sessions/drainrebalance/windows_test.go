@@ -36,8 +36,7 @@ func TestWindowsOnFullNodes(t *testing.T) {
 		"branch":                 (*windowCluster).testBranch,
 		"migration and failover": (*windowCluster).testMigrationAndFailover,
 		"drain":                  (*windowCluster).testDrain,
-		"late priority":          func(w *windowCluster) { w.testGather(10, false /* mirror */) },
-		"late mirror":            func(w *windowCluster) { w.testGather(0, true /* mirror */) },
+		"late priority":          (*windowCluster).testLatePriority,
 	}
 	models := tiertest.WindowModels
 	if testutil.Short() {
@@ -288,56 +287,24 @@ func (w *windowCluster) testMigrationAndFailover() {
 	w.a.Crash()
 	w.WaitForLeader(time.Minute)
 	time.Sleep(10 * time.Second)
-	open.Mirror = true
-	_, err = w.b.sessionService.Open(ctx, open)
-	w.noError(err)
-	w.Eventually(5*time.Minute, "the mirror to have the last block", func() bool {
-		held, _, _ := w.c.Tiers.StoredParts(w.NamespaceID, chain(1, 60), paging.PartSet{})
-		return !held[59].IsEmpty()
-	})
-	time.Sleep(time.Second)
-
-	w.b.Crash()
-	w.expectHit(w.c, chain(1, 60), 60)
+	w.expectHit(w.b, chain(1, 60), 60)
 }
 
-// A plain session follows a request to node b, and then gains a priority or a mirror. Node b has all the attention
-// pages of one such session, but not its window.
-func (w *windowCluster) testGather(priority uint32, mirror bool) {
-	for id := 1; id <= 2; id++ {
-		hashes := chain(id, 36)
-		open := &kvtierv1.OpenSessionRequest{
-			Session: fmt.Sprint("s", id), Tenant: "t", NamespaceId: w.NamespaceID[:],
-			Elsewhere: kvtierv1.Elsewhere_ELSEWHERE_MIGRATE,
-		}
-		_, err := w.a.sessionService.Open(w.T.Context(), open)
-		w.noError(err)
-		w.expectHit(w.a, hashes, 0)
-		_, err = w.a.sessionService.Append(
-			w.T.Context(),
-			&kvtierv1.AppendSessionRequest{
-				Session:     open.GetSession(),
-				Tenant:      "t",
-				BlockHashes: paging.PackHashes(hashes),
-			},
-		)
-		w.noError(err)
-		if id == 2 {
-			attention := w.Namespace.Layout.AllParts().Minus(w.Namespace.Layout.TrailingParts())
-			w.b.Save(tier.ReserveRequest{Hashes: hashes, Parts: attention, Local: true}, clustertest.Page)
-		}
+// Node b borrows a prompt, and has evicted its copy by the time that the prompt gains a priority.
+func (w *windowCluster) testLatePriority() {
+	hashes := chain(1, 36)
+	w.expectHit(w.a, hashes, 0)
+	w.expectHit(w.b, hashes, 36)
+	w.addTraffic(4)
 
-		open.Retention, open.Mirror = &kvtierv1.Retention{Priority: priority}, mirror
-		_, err = w.b.sessionService.Open(w.T.Context(), open)
-		w.noError(err)
-	}
+	_, err := w.b.Tiers.Retain(w.NamespaceID, hashes, paging.Retention{Priority: 10}, tier.RetainRaise)
+	w.noError(err)
 	time.Sleep(5 * time.Second)
 	w.addTraffic(40)
 
 	w.a.Crash()
 	w.c.Crash()
-	w.expectHit(w.b, chain(1, 36), 36)
-	w.expectHit(w.b, chain(2, 36), 36)
+	w.expectHit(w.b, hashes, 36)
 }
 
 func (w *windowCluster) testDrain() {

@@ -120,7 +120,7 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, copiesPages bool) {
 		if m.From != s.Owner || m.From == m.To || m.Epoch != s.Epoch {
 			t.Fatalf("move %+v does not match session %+v", m, s)
 		}
-		if want := model.missingBytes(s, m.To); m.Bytes != want && (copiesPages || s.Mirrored) {
+		if want := model.missingBytes(s, m.To); m.Bytes != want && copiesPages {
 			t.Fatalf("move of %d bytes, want %d", m.Bytes, want)
 		}
 		if model.node[m.To].Status != topology.Up {

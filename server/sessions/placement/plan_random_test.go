@@ -45,7 +45,6 @@ func randomUsage(rng *rand.Rand, nodes, sessions int) *Usage {
 				rng.Int64N(2) * rng.Int64N(1<<16),
 			},
 			Idle:              time.Duration(rng.IntN(600)) * time.Second,
-			Priority:          rng.IntN(101),
 			HitBytesPerSecond: rng.Int64N(2) * rng.Int64N(1e7),
 		}
 
@@ -243,7 +242,6 @@ func largeClusterUsage(nodes, sessions int) *Usage {
 			Epoch:             1,
 			Bytes:             TierBytes{0, rng.Int64N(256 << 20), rng.Int64N(1 << 30)},
 			Idle:              time.Duration(rng.IntN(7200)) * time.Second,
-			Priority:          rng.IntN(5) * 20,
 			HitBytesPerSecond: rng.Int64N(1 << 20),
 		}
 

@@ -19,7 +19,7 @@ import (
 //
 //	node 1 budget=0/100/1000 session-bytes=50 [draining|down]
 //	shared-run 1:0/10/0 2:0/10/0
-//	session s owner=1 bytes=0/10/0 shared-runs=0,1 idle=5m priority=50
+//	session s owner=1 bytes=0/10/0 shared-runs=0,1 idle=5m
 //
 // A shared run is part of a prefix that several sessions share. Its line lists NODE:SIZE for each
 // node that holds it, and sessions refer to it by index. See parseUsage for the other attributes.
@@ -155,10 +155,6 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 					}
 				case "idle":
 					session.Idle, _ = time.ParseDuration(value)
-				case "mirrored":
-					session.Mirrored = true
-				case "priority":
-					session.Priority = int(atoi(t, value))
 				case "hit-bytes-per-sec":
 					session.HitBytesPerSecond = atoi(t, value)
 				default:

@@ -2,7 +2,7 @@
 
 Example:
 
-    with kvtier.Session(client, "chat-42", ns, retention=kvtier.Retention(50)) as session:
+    with kvtier.Session(client, "chat-42", ns, ttl=3600) as session:
         session.append(0, hashes)     # after committing them; does not block
         session.wait(5.0)             # until a quorum has stored them
         for p in kvtier.migrate(client, "chat-42", "gpu-8"):
@@ -41,7 +41,7 @@ from kvtier.errors import (
     copy_error,
     from_rpc,
 )
-from kvtier.types import Namespace, Retention, Tier, from_duration, pack_hashes
+from kvtier.types import Namespace, Tier, from_duration, pack_hashes, to_duration
 from kvtier.v1 import sessions_pb2 as pb
 
 T = TypeVar("T")
@@ -72,8 +72,6 @@ class SessionInfo:
     tokens: int
     # Whether `migrate_here` leaves it on its owner. Set by `pin=True`, `migrate`, a drain or a rebalance.
     pinned: bool
-    # Trailing blocks of a mirrored session that may lack one of their copies. None if unknown or not mirrored.
-    mirror_lag_blocks: int | None = None
 
 
 def _decode_info(message: pb.SessionInfo) -> SessionInfo:
@@ -87,7 +85,6 @@ def _decode_info(message: pb.SessionInfo) -> SessionInfo:
         message.blocks,
         message.tokens,
         message.pinned,
-        message.mirror_lag_blocks if message.HasField("mirror_lag_blocks") else None,
     )
 
 
@@ -109,11 +106,10 @@ class Session:
         name: str,
         ns: Namespace,
         *,
-        retention: Retention | None = None,
+        ttl: float | None = None,
         hashes: Sequence[bytes] = (),
         migrate_here: bool = False,
         pin: bool = False,
-        mirror: bool = False,
         source: bytes = b"",
         timeout: float | None = None,
     ) -> None:
@@ -123,11 +119,11 @@ class Session:
             client: Client of the node that should own the session.
             name: Session name, unique within the tenant.
             ns: Namespace of its blocks.
-            retention: Eviction hint for its blocks.
+            ttl: Seconds after its last use at which the session expires, or 0 for never. With None, an existing
+                session keeps its TTL, and a new one never expires. It does not affect the session's blocks.
             hashes: The engine's copy of the chain, used if a takeover cannot recover it.
             migrate_here: Migrate the session to this node if another node owns it.
             pin: If the session is new, pin it to this node.
-            mirror: Keep a second copy of its pages on its backup node, until it is closed.
             source: ID of the node that stores the appended blocks, if that is not the owner.
             timeout: Seconds to wait. Defaults to call_timeout, or 600 with migrate_here.
 
@@ -142,10 +138,8 @@ class Session:
             block_hashes=pack_hashes(hashes) if hashes else b"",
             elsewhere=pb.ELSEWHERE_MIGRATE if migrate_here else pb.ELSEWHERE_REFUSE,
             pin=pin,
-            mirror=mirror,
+            ttl=to_duration(ttl) if ttl is not None else None,
         )
-        if retention is not None:
-            request.retention.CopyFrom(retention.to_proto())
 
         call_timeout = timeout or (_MIGRATION_TIMEOUT if migrate_here else client.timeouts.call)
         conn = client._connection()

@@ -14,7 +14,12 @@ from kvtier._integration.sessions import SessionParams
 from kvtier._integration.settings import Options
 from kvtier._integration.trust import RequestPolicy, RequestSettings
 
-HOUR = Retention(0, 3600, refresh_on_hit=True)
+HOUR = 3600
+TRUSTING = {"trust_requests": True}
+
+
+def lasting(priority: int, ttl: float) -> Retention:
+    return Retention(priority, ttl, refresh_on_hit=True)
 
 
 def new_policy(**settings: Any) -> tuple[RequestPolicy, list[None]]:
@@ -29,15 +34,17 @@ def new_policy(**settings: Any) -> tuple[RequestPolicy, list[None]]:
         ({}, None, None, 0),
         ({}, {"priority": -1, "store": False}, None, 0),
         ({}, {"priority": 100, "ttl": 5}, None, 2),
-        ({}, {"session": "s"}, SessionParams("s", HOUR), 0),
-        ({}, {"session": "s", "ttl": 60}, SessionParams("s", Retention(0, 60, refresh_on_hit=True)), 0),
-        ({}, {"session": "s", "ttl": 0}, SessionParams("s", HOUR), 1),
-        ({}, {"session": "s", "ttl": 3601, "priority": 1, "mirror": True}, SessionParams("s", HOUR), 3),
+        ({}, {"session": "s"}, SessionParams("s", ttl=HOUR), 0),
+        ({}, {"session": "s", "ttl": 60}, SessionParams("s", ttl=60), 0),
+        ({}, {"session": "s", "ttl": 0}, SessionParams("s", ttl=HOUR), 1),
+        ({}, {"session": "s", "ttl": 3601, "priority": 1}, SessionParams("s", ttl=HOUR), 2),
         ({"session_ttl": 0}, {"session": "s"}, SessionParams("s"), 0),
-        ({"mirror_sessions": True}, {"session": "s"}, SessionParams("s", HOUR, mirror=True), 0),
-        ({"mirror_sessions": True}, {"session": "s", "mirror": False}, SessionParams("s", HOUR), 0),
-        ({"trust_requests": True}, {"priority": 100}, SessionParams("", Retention(100)), 0),
-        ({"trust_requests": True}, {"session": "s", "mirror": True}, SessionParams("s", mirror=True), 0),
+        (TRUSTING, {"session": "s"}, SessionParams("s"), 0),
+        # A priority lasts for the request's ttl, or else for session_ttl.
+        (TRUSTING, {"priority": 100}, SessionParams("", lasting(100, HOUR)), 0),
+        (TRUSTING, {"session": "s", "priority": 100, "ttl": 0}, SessionParams("s", lasting(100, HOUR)), 0),
+        (TRUSTING, {"session": "s", "priority": 100, "ttl": 5000}, SessionParams("s", lasting(100, 5000), ttl=5000), 0),
+        (TRUSTING | {"session_ttl": 0}, {"priority": 100}, SessionParams("", Retention(100)), 0),
     ],
 )
 def test_ignored_fields_are_counted_and_logged_once(
@@ -46,9 +53,26 @@ def test_ignored_fields_are_counted_and_logged_once(
     policy, ignored = new_policy(**settings)
     for _ in range(3):
         assert policy.session_params(fields) == want
-        assert policy.is_plain(fields) == (want is None or want.is_plain)
+        assert policy.has_priority(fields) == (want is not None and want.retention is not None)
     assert len(ignored) == 3 * want_ignored
     assert caplog.text.count("trust_requests is off") == want_ignored
+
+
+@pytest.mark.parametrize("name", ["mirror", "lifetime", "cache_control"])
+@pytest.mark.parametrize("value", [True, 300, "1h", {"type": "ephemeral"}, None])
+def test_unsupported_field_leaves_the_others_in_effect(caplog: pytest.LogCaptureFixture, name: str, value: Any) -> None:
+    policy, _ = new_policy(**TRUSTING)
+    for _ in range(2):
+        params = policy.session_params({"session": "s", "priority": 5, name: value})
+        assert params == SessionParams("s", lasting(5, HOUR))
+    assert caplog.text.count(f"kvtier.{name} is not supported") == 1
+
+
+def test_removed_setting_is_an_error_that_names_it() -> None:
+    options = Options({"kvtier.mirror_sessions": True}, "test", "kvtier.")
+    RequestSettings.parse(options)
+    with pytest.raises(InvalidError, match="mirror_sessions"):
+        options.reject_unknown()
 
 
 @pytest.mark.parametrize("header", ["", "header", FORGERY])
@@ -60,9 +84,8 @@ def test_no_untrusted_field_gains_rank_or_time(header: str) -> None:
         except InvalidError:
             continue
         if params is not None:
-            sent = params.retention.to_proto()
-            assert (sent.priority, params.mirror) == (0, False), fields
-            assert 0 < sent.ttl.ToNanoseconds() <= 3600e9, fields
+            assert params.retention is None, fields
+            assert 0 < params.ttl <= HOUR, fields
             assert params.session.isprintable()
 
 

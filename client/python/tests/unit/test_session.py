@@ -19,7 +19,7 @@ def test_migration_during_appends(nodes: Nodes) -> None:
         ns = source.register(LAYOUT)
         target.register(LAYOUT)
         write(source, ns, hashes[:30])
-        with kvtier.Session(source, "s", ns, retention=kvtier.Retention(50)) as session:
+        with kvtier.Session(source, "s", ns, ttl=3600) as session:
             session.append(0, hashes[:20])
             session.append(10, hashes[10:30])
             session.wait(60)

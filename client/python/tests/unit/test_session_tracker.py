@@ -98,19 +98,24 @@ def find_session(client: kvtier.Client, session: str) -> kvtier.SessionInfo | No
         return None
 
 
-def block_priorities(node: Node) -> dict[str, int]:
-    """Return the retention priority of each block on the node, by hexadecimal hash."""
+def list_blocks(node: Node) -> list[dict[str, Any]]:
+    """Return what `kvtier blocks list` reports of each block."""
     args = [str(BINARY), "blocks", "list", "--limit=0", "--socket", node.socket, "-o", "json"]
     listed = json.loads(subprocess.run(args, capture_output=True, text=True, check=True, timeout=30).stdout)
-    return {base64.b64decode(block["blockHash"]).hex(): block["priority"] for block in listed["blocks"]}
+    return listed["blocks"]
 
 
-def session_terms(node: Node, session: str, tenant: str = "") -> tuple[int, float, bool]:
-    """Return a session's priority, its TTL in seconds, and whether it is mirrored."""
+def block_priorities(node: Node) -> dict[str, int]:
+    """Return the retention priority of each block on the node, by hexadecimal hash."""
+    return {base64.b64decode(block["blockHash"]).hex(): block["priority"] for block in list_blocks(node)}
+
+
+def session_ttl(node: Node, session: str, tenant: str = "") -> int:
+    """Return a session's TTL in seconds."""
     with local_client(node) as client:
         request = sessions_pb2.GetSessionRequest(session=session, tenant=tenant)
         info = client._connection().sessions.GetSession(request).session
-    return info.retention.priority, info.retention.ttl.seconds, info.HasField("mirror_lag_blocks")
+    return info.ttl.seconds
 
 
 @pytest.mark.parametrize("flags", [{}, {"bootstrap": "true", **CLUSTER}], ids=["standalone", "cluster"])
@@ -118,7 +123,7 @@ def test_session_without_a_priority_leaves_that_of_its_blocks(nodes: Nodes, engi
     node = nodes(**flags)
     engine = engines(node)
     write(engine.client, engine.ns, chain(1, 4), retention=RETENTION)
-    request = engine.request(SessionParams("talk", kvtier.Retention(0, 3600.0)), chain(1, 4))
+    request = engine.request(SessionParams("talk", ttl=3600), chain(1, 4))
     if flags:
         engine.wait_for_blocks("talk", 4)
     request.end()
@@ -126,15 +131,21 @@ def test_session_without_a_priority_leaves_that_of_its_blocks(nodes: Nodes, engi
     assert set(block_priorities(node).values()) == {70}
 
 
-def test_request_without_a_priority_leaves_that_of_its_session(nodes: Nodes, engines) -> None:
+def test_priority_covers_only_the_blocks_of_its_request(nodes: Nodes, engines) -> None:
     node = nodes(bootstrap="true", **CLUSTER)
     engine = engines(node)
-    for blocks, retention in ((2, RETENTION), (3, kvtier.Retention(0, 600.0))):
-        request = engine.request(SessionParams("talk", retention), chain(1, blocks))
-        engine.wait_for_blocks("talk", blocks)
-        request.end()
-        eventually("the tracker to drop the session", lambda: not engine.tracker._sessions_in_use)
-    assert session_terms(node, "talk") == (70, 3600, False)
+    hashes, branch = chain(1, 6), chain(2, 2)
+
+    # The request with the priority ends first, and has another history than the one that keeps running.
+    running = engine.request(SessionParams("talk"), hashes[:4])
+    engine.request(SessionParams("talk", RETENTION), hashes[:2] + branch).end()
+    eventually("the priority", lambda: list(block_priorities(node).values()).count(70) == 4)
+    engine.save(running, hashes[4:], 4)
+    running.end()
+    engine.wait_for_blocks("talk", 6)
+
+    priorities = block_priorities(node)
+    assert [priorities[block.hex()] for block in hashes + branch] == [70, 70, 0, 0, 0, 0, 70, 70]
 
 
 def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
@@ -146,7 +157,7 @@ def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
     engine.save(first, hashes[8:12], 8)
     first.end()
     engine.wait_for_blocks("talk", 12)
-    assert {block_priorities(node)[block_hash.hex()] for block_hash in hashes[:12]} == {70}
+    eventually("the priority", lambda: {block_priorities(node)[block.hex()] for block in hashes[:12]} == {70})
 
     eventually("the tracker to drop the session", lambda: not engine.tracker._sessions_in_use)
     second = engine.request(SessionParams("talk", RETENTION), hashes[:20], saved=0)
@@ -163,24 +174,14 @@ def test_later_request_changes_a_session_in_use(nodes: Nodes, engines) -> None:
     engine = engines(node)
     hashes = chain(1, 12)
 
-    def is_mirrored() -> bool:
-        return getattr(find_session(engine.client, "talk"), "mirror_lag_blocks", None) is not None
-
-    first = engine.request(SessionParams("talk"), hashes[:8])
+    first = engine.request(SessionParams("talk", ttl=600), hashes[:8])
     engine.wait_for_blocks("talk", 8)
-    assert not is_mirrored()
-    engine.request(SessionParams("talk", RETENTION, mirror=True), hashes[:8]).end()
-    eventually("the mirror", is_mirrored)
+    assert session_ttl(node, "talk") == 600
+    engine.request(SessionParams("talk", ttl=900), hashes[:8]).end()
+    eventually("the new TTL", lambda: session_ttl(node, "talk") == 900)
     engine.save(first, hashes[8:], 8)
-    engine.wait_for_blocks("talk", 12)
-    eventually("the retention", lambda: {block_priorities(node)[block.hex()] for block in hashes[8:]} == {70})
     first.end()
-
-    # Another history recreates the session, which stays mirrored.
-    eventually("the tracker to drop the session", lambda: not engine.tracker._sessions_in_use)
-    engine.request(SessionParams("talk"), chain(2, 5)).end()
-    engine.wait_for_blocks("talk", 5)
-    assert is_mirrored()
+    engine.wait_for_blocks("talk", 12)
 
 
 def test_regenerated_response(nodes: Nodes, engines) -> None:
@@ -484,11 +485,17 @@ def test_session_block_quota_exceeded(nodes: Nodes, engines, caplog: pytest.LogC
 
 def test_concurrent_sessions_are_bounded(nodes: Nodes, engines, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracking, "MAX_SESSIONS", 2)
-    engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))
+    node = nodes(name="only", bootstrap="true", **CLUSTER)
+    engine = engines(node)
     requests = [engine.tracker.begin(SessionParams(f"s{i}"), []) for i in range(3)]
     assert [session_request is None for session_request in requests] == [False, False, True]
     assert engine.tracker.refused == 1
     assert engine.tracker.begin(SessionParams("s0"), []) is not None, "an existing session accepts more requests"
+
+    # A request that gets no session still gets its priority.
+    engine.request(SessionParams("s2", RETENTION), chain(1, 2)).end()
+    eventually("the priority", lambda: set(block_priorities(node).values()) == {70})
+
     assert requests[1] is not None
     requests[1].end()
     eventually("a free session slot", lambda: engine.tracker.begin(SessionParams("s3"), []) is not None)
@@ -516,6 +523,6 @@ def test_valid_session_params() -> None:
     assert SessionParams.parse(None) is None
     assert SessionParams.parse({}) is None
     assert SessionParams.parse({"session": "s"}) == SessionParams("s")
-    assert SessionParams.parse({"session": "s", "priority": 70, "ttl": 3600}) == SessionParams("s", RETENTION)
+    assert SessionParams.parse({"session": "s", "priority": 70, "ttl": 3600}) == SessionParams("s", RETENTION, ttl=3600)
     retention_only = SessionParams("", kvtier.Retention(1), migrate_here=False)
     assert SessionParams.parse({"priority": 1, "migrate_here": False}) == retention_only

@@ -69,7 +69,7 @@ var patches = []patch{
 	{
 		// A session migrates without checking which blocks the target is missing.
 		file:        "server/sessions/migration.go",
-		anchor:      "missing, err = m.findMissing(ctx, rec, 0, hashes, mg.to, skipUnreadable)",
+		anchor:      "missing, err = m.findMissing(ctx, rec, hashes, mg.to, skipUnreadable)",
 		replacement: `if !failpoint.On("skip-missing-block-query") { $0 }`,
 	},
 	{

@@ -21,10 +21,9 @@ var frozenCommands = []string{
 	`join_node {node: $B incarnation: 1 name: "y" release: 1 peer_address: "p:1" rpc_address: "r:2"}`,
 	`put_namespace {namespace: $ENCODED aliases: "alias"}`,
 	`claim_batch {node: $A incarnation: 1 sequence: 1 changes: $CHANGES}`,
-	`session {$S node: $A open {namespace_id: $NS pin: true max_sessions: 9 retention {priority: 1}}}`,
+	`session {$S node: $A open {namespace_id: $NS pin: true max_sessions: 9 retention {ttl_ms: 1}}}`,
 	`session {$S node: $A epoch: 1 append {sequence: 1 backup: $B $CHAIN}}`,
-	`session {$S node: $A epoch: 1 retain {priority: 2 ttl_ms: 3 refresh: true}}`,
-	`session {$S node: $A epoch: 1 mirror {}}`,
+	`session {$S node: $A epoch: 1 retain {ttl_ms: 3}}`,
 	`session {$S node: $A epoch: 1 prepare {migration: $A target: $B}}`,
 	`session {$S node: $A epoch: 1 abort {migration: $A}}`,
 	`session {$S node: $A epoch: 1 prepare {migration: $B target: $B requester: "engine:e" bytes_per_second: 4

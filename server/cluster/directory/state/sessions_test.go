@@ -139,7 +139,7 @@ func (f *sessionFixture) openSession(node byte) *kvtierv1.DirectoryCommand {
 		node,
 		noEpoch,
 		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
-			NamespaceId: f.ns[:], Retention: &kvtierv1.RetainSession{Priority: 10}}}},
+			NamespaceId: f.ns[:], Retention: &kvtierv1.RetainSession{}}}},
 	)
 }
 
@@ -382,7 +382,7 @@ func TestSessionRecordIsSmall(t *testing.T) {
 		Sequence:     1 << 30,
 		State:        frozen,
 		Chain:        chainOf(1<<20, 1),
-		Retention:    &kvtierv1.RetainSession{Priority: 100, TtlMs: 1 << 40, Refresh: true},
+		Retention:    &kvtierv1.RetainSession{TtlMs: 1 << 40},
 		UsedUnixMs:   1 << 41,
 		Migration:    make([]byte, 16),
 		Target:       make([]byte, 16),

@@ -2,7 +2,8 @@
 
 A request carries parameters such as {"session": "chat-42", "priority": 50, "ttl": 3600}. When it
 arrives, its session is opened. Each block is appended once saved. All calls to the node run on
-background threads, and appends queue up during a migration or a loss of quorum.
+background threads, and appends queue up during a migration or a loss of quorum. The priority has
+nothing to do with the session: it applies to the request's own blocks, when the request ends.
 
 A session is a named chain of block hashes, typically a conversation, that one node owns. The
 request field "migrate_here" (default true) allows migrating the session to the engine's own node.
@@ -20,6 +21,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kvtier._integration.logs import log_failure
+from kvtier._integration.priorities import Priorities
 from kvtier.client import Client
 from kvtier.errors import (
     ExpiredError,
@@ -33,7 +35,7 @@ from kvtier.errors import (
     UnavailableError,
 )
 from kvtier.session import Session, append_session, close_session, session_info
-from kvtier.types import LOW_VALUE, MAX_CALL_BLOCKS, Namespace, RetainMode, Retention
+from kvtier.types import LOW_VALUE, MAX_CALL_BLOCKS, Namespace, Retention
 
 log = logging.getLogger("kvtier")
 
@@ -46,11 +48,12 @@ _MAX_OWNER_CLIENTS = 16  # connections to other nodes that own sessions
 _MAX_RECOVERIES = 4  # stops two engines with different histories from restarting a session forever
 _RECOVERY_WINDOW = 60.0  # seconds without a recovery that reset the count
 _MAX_LOGGED = 64  # distinct errors that are logged as warnings
-_RETAIN_BATCH = 4096  # blocks per Retain call
 _MAX_NAME_LENGTH = 1024  # characters that are kept in memory; the node has a lower limit
 
-_FIELDS = ("session", "priority", "ttl", "migrate_here", "mirror", "store")
-_IGNORED_FIELDS = ("lifetime",)  # of removed features; a request that has one keeps its session and priority
+_FIELDS = ("session", "priority", "ttl", "migrate_here", "store")
+
+# These ask for something that a cache does not promise. They have no effect, but the other fields still apply.
+UNSUPPORTED_FIELDS = ("mirror", "lifetime", "cache_control")
 
 # These are retried when the next block is saved.
 _TRANSIENT_ERRORS = (UnavailableError, ExpiredError, FrozenError, NoSpaceError)
@@ -61,18 +64,9 @@ class SessionParams:
     """The session and retention parameters of a request."""
 
     session: str = ""  # if empty, only the retention applies
-    retention: Retention | None = None
+    retention: Retention | None = None  # of the request's blocks; its priority is positive
     migrate_here: bool = True  # migrate the session to this node unless it is pinned to another
-    mirror: bool = False  # keep a second copy of the pages on another node
-
-    @property
-    def priority(self) -> int:
-        return self.retention.priority if self.retention is not None else 0
-
-    @property
-    def is_plain(self) -> bool:
-        """Whether the blocks are cached like any others. A priority or a mirror needs them on the engine's node."""
-        return self.priority == 0 and not (self.mirror and self.session)
+    ttl: float = 0.0  # seconds after its last use at which the session expires; 0 leaves that as it is
 
     @classmethod
     def parse(cls, value: Any) -> SessionParams | None:
@@ -83,7 +77,7 @@ class SessionParams:
         """
         if value is None:
             return None
-        if not isinstance(value, dict) or not set(value) <= {*_FIELDS, *_IGNORED_FIELDS}:
+        if not isinstance(value, dict) or not set(value) <= {*_FIELDS, *UNSUPPORTED_FIELDS}:
             raise InvalidError(
                 f"request field kvtier is {reprlib.repr(value)}, want an object with any of {', '.join(_FIELDS)}"
             )
@@ -98,7 +92,7 @@ class SessionParams:
             )
         if type(priority) is not int or not LOW_VALUE <= priority <= 100:
             raise InvalidError(f"request field kvtier.priority is {reprlib.repr(priority)}, want -1 to 100")
-        for flag in ("store", "mirror", "migrate_here"):
+        for flag in ("store", "migrate_here"):
             if not isinstance(value.get(flag, False), bool):
                 raise InvalidError(f"request field kvtier.{flag} is {reprlib.repr(value[flag])}, want a boolean")
         if type(ttl) not in (int, float) or not 0 <= ttl < 1e9:
@@ -106,9 +100,9 @@ class SessionParams:
                 f"request field kvtier.ttl is {reprlib.repr(ttl)}, want seconds, at least 0 and less than 1e9"
             )
 
-        priority = max(priority, 0)  # a low value is only for the blocks that the request writes
-        retention = Retention(priority, float(ttl), refresh_on_hit=ttl > 0) if priority or ttl else None
-        return cls(session, retention, migrate_here, value.get("mirror", False)) if session or retention else None
+        # A low value is only for the blocks that the request writes; see low_value_retention.
+        retention = Retention(priority, float(ttl), refresh_on_hit=ttl > 0) if priority > 0 else None
+        return cls(session, retention, migrate_here, float(ttl)) if session or retention or ttl else None
 
 
 def _is_session_name(name: Any) -> bool:
@@ -130,7 +124,7 @@ def low_value_retention(value: Any) -> Retention | None:
 class _TrackedSession:
     """A session in use by requests. Guarded by the tracker's lock, except where noted."""
 
-    params: SessionParams  # the first request's, with the retention and mirror of later ones
+    params: SessionParams  # the first request's, with the TTL of later ones
     prompt: list[bytes]  # the first request's hashes, used if the owner has failed and its chain is lost
     active_requests: int = 0
     hashes: list[bytes] = field(default_factory=list)  # the chain of saved blocks
@@ -154,18 +148,14 @@ class _MigrationNeededError(Exception):
 
 
 class SessionRequest:
-    """One request's handle on a session."""
+    """One request's handle on its session and its priority."""
 
-    def __init__(self, tracker: SessionTracker, tracked: _TrackedSession) -> None:
+    def __init__(self, tracker: SessionTracker, tracked: _TrackedSession | None, retention: Retention | None) -> None:
         self._tracker = tracker
-        self._tracked = tracked
+        self._tracked = tracked  # None if the request has only a priority
+        self._retention = retention
         self._hashes: list[bytes] = []  # this request's saved blocks
         self._ended = False
-
-    @property
-    def is_plain(self) -> bool:
-        """As in SessionParams. It also covers the session's concurrent requests."""
-        return self._tracked.params.is_plain
 
     def saved(self, first: int, hashes: Sequence[bytes]) -> None:
         """Record saved blocks, starting at block index `first`, without blocking.
@@ -177,16 +167,17 @@ class SessionRequest:
                 return
             if self._hashes[first : first + len(hashes)] != list(hashes):
                 self._hashes[first:] = hashes
-            self._merge_chain_locked()
+            if self._tracked is None:
+                return
+            self._merge_chain_locked(self._tracked)
         self._tracker.schedule(self._tracked)
 
-    def _merge_chain_locked(self) -> None:
+    def _merge_chain_locked(self, tracked: _TrackedSession) -> None:
         """Extend the session with this request's chain.
 
         If the chains diverge, this request's chain replaces the session's chain, but only when no
         other request is using the session.
         """
-        tracked = self._tracked
         chain = self._hashes
         common = min(len(tracked.hashes), len(chain))
         if tracked.hashes[common - 1 : common] != chain[common - 1 : common]:  # a block hash covers its whole prefix
@@ -197,14 +188,19 @@ class SessionRequest:
         tracked.hashes.extend(chain[len(tracked.hashes) :])
 
     def end(self) -> None:
-        """Finish the request. Its remaining blocks are appended in the background."""
+        """Finish the request. Its blocks get their priority, and the rest are appended, in the background."""
         with self._tracker.lock:
             if self._ended:
                 return
-            self._merge_chain_locked()  # conflicting requests may have finished by now
             self._ended = True
-            self._tracked.active_requests -= 1
-        self._tracker.schedule(self._tracked)
+            if self._tracked is not None:
+                self._merge_chain_locked(self._tracked)  # conflicting requests may have finished by now
+                self._tracked.active_requests -= 1
+
+        if self._retention is not None and self._hashes:
+            self._tracker.priorities.raise_to(self._hashes, self._retention)
+        if self._tracked is not None:
+            self._tracker.schedule(self._tracked)
 
 
 class SessionTracker:
@@ -223,30 +219,37 @@ class SessionTracker:
         self._owner_clients: dict[str, Client] = {}
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="kvtier-sessions")
         self._migrators = ThreadPoolExecutor(_MIGRATORS, thread_name_prefix="kvtier-migrate")
+        self.priorities = Priorities(client, namespace)
         self._closed = False
         self._logged_errors: set[str] = set()
         self.refused = 0  # requests served without a session because of MAX_SESSIONS
 
     def begin(self, params: SessionParams, hashes: Sequence[bytes]) -> SessionRequest | None:
-        """Start a request, given its prompt's block hashes. Returns None if closed or at the limit."""
+        """Start a request, given its prompt's block hashes. Returns None if it has no session and no priority."""
+        tracked = self._join_session(params, hashes) if params.session else None
+        if tracked is not None:
+            self.schedule(tracked)
+        elif params.retention is None:
+            return None
+        return SessionRequest(self, tracked, params.retention)
+
+    def _join_session(self, params: SessionParams, hashes: Sequence[bytes]) -> _TrackedSession | None:
+        """Count another request of a session. Returns None if the tracker is closed or at its limit."""
         with self.lock:
             if self._closed:
                 return None
-            key = params.session or f"\0{id(params)}"  # retention-only requests get a unique key
-            tracked = self._sessions_in_use.get(key)
+            tracked = self._sessions_in_use.get(params.session)
             if tracked is None:
                 if len(self._sessions_in_use) >= MAX_SESSIONS:
                     self.refused += 1
                     return None
-                tracked = self._sessions_in_use[key] = _TrackedSession(params, list(hashes[:MAX_CALL_BLOCKS]))
+                tracked = _TrackedSession(params, list(hashes[:MAX_CALL_BLOCKS]))
+                self._sessions_in_use[params.session] = tracked
 
-            # As on the node, a request never lowers its session's priority.
-            keeps_retention = params.retention is None or params.priority < tracked.params.priority
-            retention = tracked.params.retention if keeps_retention else params.retention
-            tracked.params = replace(tracked.params, retention=retention, mirror=tracked.params.mirror or params.mirror)
+            if params.ttl:
+                tracked.params = replace(tracked.params, ttl=params.ttl)
             tracked.active_requests += 1
-        self.schedule(tracked)
-        return SessionRequest(self, tracked)
+            return tracked
 
     def schedule(self, tracked: _TrackedSession) -> None:
         """Start a worker for the session unless one is running."""
@@ -302,8 +305,6 @@ class SessionTracker:
         self, tracked: _TrackedSession, hashes: list[bytes], restart: bool, may_migrate: bool
     ) -> None:
         """Open the session if necessary and append the new blocks."""
-        if not tracked.params.session:
-            return
         tracked.needs_restart = tracked.needs_restart or restart
         while True:
             try:
@@ -321,7 +322,7 @@ class SessionTracker:
 
     def _append(self, tracked: _TrackedSession, hashes: list[bytes], may_migrate: bool) -> None:
         """Make one attempt to open the session and queue the hashes that it lacks."""
-        if tracked.session is not None and tracked.opened_with != tracked.params:  # only opening passes them on
+        if tracked.session is not None and tracked.opened_with != tracked.params:  # only opening sets the TTL
             moved = tracked.moved
             self._close_handle(tracked)
             tracked.moved = moved
@@ -357,11 +358,10 @@ class SessionTracker:
             client,
             params.session,
             ns,
-            retention=params.retention,
+            ttl=params.ttl or None,
             hashes=tracked.prompt,
             migrate_here=migrate_here,
             pin=tracked.needs_pin,
-            mirror=params.mirror,
             source=self._client.node,
             timeout=_MIGRATION_TIMEOUT if migrate_here else None,
         )
@@ -439,14 +439,11 @@ class SessionTracker:
             if tracked.client is not self._client:
                 raise InvalidError("the history has diverged and another node owns the session")
 
-            # Recreating the session must not undo an operator's placement, or end its mirror.
+            # Recreating the session must not undo an operator's placement.
             current = session_info(self._client, tracked.params.session)
             if current.owner != tracked.session.info.owner:
                 raise MovedError(f"the session has migrated to node {current.owner_name}")
             tracked.needs_pin = current.pinned
-            if current.mirror_lag_blocks is not None:
-                with self.lock:
-                    tracked.params = replace(tracked.params, mirror=True)
             self._close_handle(tracked)
             close_session(self._client, tracked.params.session)
         tracked.needs_restart = False
@@ -472,10 +469,7 @@ class SessionTracker:
         tracked.abandoned = True
 
     def _flush(self, tracked: _TrackedSession, hashes: list[bytes], may_migrate: bool) -> None:
-        """Wait briefly for queued appends after the last request, then close the handle.
-
-        If no session is open, the requested retention is applied to the blocks directly.
-        """
+        """Wait briefly for queued appends after the last request, then close the handle."""
         deadline = time.monotonic() + _FLUSH_TIMEOUT
         while tracked.session is not None and tracked.client is not None and tracked.client.attached:
             try:
@@ -489,20 +483,7 @@ class SessionTracker:
                     break
                 self._append_with_recovery(tracked, hashes, restart=False, may_migrate=may_migrate)
 
-        # An open session applies the retention itself. A TTL without a priority is only for the session: applied to
-        # the blocks, it would replace the priority that somebody else has given to them.
-        retention = tracked.params.retention
-        if tracked.session is None and retention is not None and retention.priority > 0:
-            self._retain(hashes, retention)
         self._close_handle(tracked)
-
-    def _retain(self, hashes: list[bytes], retention: Retention) -> None:
-        try:
-            for block_idx in range(0, len(hashes), _RETAIN_BATCH):
-                batch = hashes[block_idx : block_idx + _RETAIN_BATCH]
-                self._client.retain(self._namespace(), batch, retention, mode=RetainMode.RAISE)
-        except KvtierError as e:
-            log_failure("retain", e)
 
     def close(self) -> None:
         """Wait briefly for queued appends, then stop. The sessions remain in the cluster."""
@@ -510,6 +491,7 @@ class SessionTracker:
             self._closed = True
             live = list(self._sessions_in_use.values())
 
+        self.priorities.close()
         for threads in (self._threads, self._migrators):
             threads.shutdown(wait=False, cancel_futures=True)
         deadline = time.monotonic() + _FLUSH_TIMEOUT

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from kvtier._integration.sessions import SessionParams
+from kvtier._integration.sessions import UNSUPPORTED_FIELDS, SessionParams
 from kvtier._integration.settings import Options
 from kvtier.errors import InvalidError
 from kvtier.types import Retention
@@ -30,7 +30,6 @@ class RequestSettings:
 
     trust_requests: bool
     session_ttl: float  # seconds; 0 for no limit
-    mirror_sessions: bool
 
     @classmethod
     def parse(cls, options: Options) -> RequestSettings:
@@ -38,7 +37,6 @@ class RequestSettings:
         return cls(
             trust_requests=options.choice("trust_requests", (False, True)),
             session_ttl=options.number("session_ttl", 3600),
-            mirror_sessions=options.choice("mirror_sessions", (False, True)),
         )
 
 
@@ -77,48 +75,52 @@ class RequestPolicy:
         Raises:
             InvalidError: The field is malformed.
         """
+        self._warn_of_unsupported(fields)
         asked = self._parse(fields, default_session)
-        if asked is None or self._settings.trust_requests:
-            return asked
-        return self._restrict(asked, has_ttl="ttl" in (fields or {}))
+        if asked is None:
+            return None
+        if not self._settings.trust_requests:
+            return self._restrict(asked, has_ttl="ttl" in (fields or {}))
 
-    def is_plain(self, fields: Any, default_session: str = "") -> bool:
-        """Return whether a request gets neither a priority nor a mirror. Unlike session_params, it reports nothing."""
+        # Nothing else would ever end the priority of a conversation that is over.
+        if asked.retention is not None and not asked.retention.ttl:
+            ttl = self._settings.session_ttl
+            return replace(asked, retention=Retention(asked.retention.priority, ttl, refresh_on_hit=ttl > 0))
+        return asked
+
+    def has_priority(self, fields: Any, default_session: str = "") -> bool:
+        """Return whether a request's blocks get a priority. Unlike session_params, it reports nothing."""
         try:
             asked = self._parse(fields, default_session)
         except InvalidError:
-            return True
-        if asked is not None and not self._settings.trust_requests:
-            asked = replace(asked, retention=None, mirror=asked.mirror and self._settings.mirror_sessions)
-        return asked is None or asked.is_plain
+            return False
+        return self._settings.trust_requests and asked is not None and asked.retention is not None
+
+    def _warn_of_unsupported(self, fields: Any) -> None:
+        for name in UNSUPPORTED_FIELDS:
+            if isinstance(fields, dict) and name in fields and name not in self._logged_fields:
+                self._logged_fields.add(name)
+                log.warning("request field kvtier.%s is not supported, and has no effect", name)
 
     def _parse(self, fields: Any, default_session: str) -> SessionParams | None:
-        defaults: dict[str, Any] = {"mirror": self._settings.mirror_sessions}
-        if default_session:  # clients never close such a session
-            defaults |= {"session": default_session, "ttl": self._settings.session_ttl}
-        if isinstance(fields, dict | None):
-            fields = defaults | (fields or {})
+        if default_session and isinstance(fields, dict | None):  # clients never close such a session
+            fields = {"session": default_session, "ttl": self._settings.session_ttl} | (fields or {})
         return SessionParams.parse(fields)
 
     def _restrict(self, asked: SessionParams, has_ttl: bool) -> SessionParams | None:
         """Return the part of its parameters that an untrusted request gets."""
-        retention = asked.retention or Retention(0)
-        if retention.priority > 0:
+        if asked.retention is not None:
             self.ignore("kvtier.priority")
 
         if not asked.session:
-            if retention.ttl:
+            if asked.ttl:
                 self.ignore("kvtier.ttl", _TTL_EFFECT)
             return None
 
-        mirror = asked.mirror and self._settings.mirror_sessions
-        if mirror != asked.mirror:
-            self.ignore("kvtier.mirror")
-
-        ttl, max_ttl = retention.ttl, self._settings.session_ttl
+        ttl, max_ttl = asked.ttl, self._settings.session_ttl
         is_too_long = max_ttl > 0 and (ttl == 0 or ttl > max_ttl)  # a TTL of 0 never ends
         if is_too_long:
             ttl = max_ttl
             if has_ttl:
                 self.ignore("kvtier.ttl", _TTL_EFFECT)
-        return replace(asked, retention=Retention(0, ttl, refresh_on_hit=True) if ttl else None, mirror=mirror)
+        return replace(asked, retention=None, ttl=ttl)

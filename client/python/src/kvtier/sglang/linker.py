@@ -37,7 +37,7 @@ from kvtier._integration.logs import log_failure
 from kvtier._integration.nans import describe_coverage
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.prefill import PrefillRate
-from kvtier._integration.sessions import SessionParams, SessionTracker
+from kvtier._integration.sessions import UNSUPPORTED_FIELDS, SessionParams, SessionTracker
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._integration.trust import RequestPolicy, RequestSettings
 from kvtier.errors import IncompatibleError, InvalidError
@@ -60,7 +60,7 @@ log = logging.getLogger("kvtier")
 
 _PAGE_FORMAT_VERSION = 1  # bump when the arrangement of a page changes
 _LOAD_SECONDS_PER_TOKEN = 0.25 / 1024  # SGLang's default; it applies only with a node of release 0.4
-_SESSION_FIELDS = ("priority", "ttl", "mirror")  # of a request's "kvtier" field
+_SESSION_FIELDS = ("priority", "ttl", *UNSUPPORTED_FIELDS)  # of a request's "kvtier" field
 _WRAPPER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinkerWrapper"
 _CACHE = "mem_cache.unified_radix_cache.UnifiedRadixCache"
 _BATCH = "managers.schedule_batch.ScheduleBatch"
@@ -302,7 +302,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             rank=pools.rank,
             checks_nan=checks_nan,
             offers_prefix=not is_exclusive,
-            is_plain=lambda chain: self._policy.is_plain(_session_fields(chain), chain.session),
+            has_priority=lambda chain: self._policy.has_priority(_session_fields(chain), chain.session),
             record_ready=self.record_transfer_ready,
             on_saved=lambda chain, hashes: self._record(self._session_of(chain), hashes),
         )

@@ -71,7 +71,7 @@ class Saves:
         rank: int,
         checks_nan: bool,
         offers_prefix: bool,
-        is_plain: Callable[[Chain], bool],
+        has_priority: Callable[[Chain], bool],
         record_ready: Callable[[], Any],
         on_saved: Callable[[Chain, bytes], None],
     ) -> None:
@@ -83,16 +83,17 @@ class Saves:
             rank: Rank 0 reports faults for all.
             checks_nan: The ranks exchange their findings after a failed save.
             offers_prefix: Each request saves the full-attention pages that it has found in SGLang's cache again.
-            is_plain: Tells whether a chain's request has neither a priority nor a mirror. All ranks must agree.
+            has_priority: Tells whether a chain's request has a priority. All ranks must agree.
             record_ready: Returns SGLang's TransferReady for a save that begins now.
-            on_saved: Gets the chain and hashes of each successful save that SGLang has asked for.
+            on_saved: Gets the chain and hashes of each successful save that SGLang has asked for, and of each
+                repeated save of a request with a priority.
         """
         self._transfers = transfers
         self._purges = purges
         self._rank = rank
         self._checks_nan = checks_nan
         self._offers_prefix = offers_prefix
-        self._is_plain = is_plain
+        self._has_priority = has_priority
         self._record_ready = record_ready
         self._on_saved = on_saved
 
@@ -114,7 +115,7 @@ class Saves:
         except Exception as e:  # only this rank may have failed, so it must still queue the request's saves
             log_failure("save", e)
             began_after = 0
-        return Permit(began_after, low_value_retention(chain.fields), local=not self._is_plain(chain))
+        return Permit(began_after, low_value_retention(chain.fields), local=self._has_priority(chain))
 
     def clean_blocks(self, chain_keys: list[str]) -> int:
         """Return how many blocks of a chain precede every NaN that the ranks have found in SGLang's cache."""
@@ -177,17 +178,18 @@ class Saves:
         last = path.spans[-1]
         self._advance(request, last.end)
 
-        # A priority or a mirror needs the whole chain on the node, including the pages that only this engine holds.
+        # A priority needs the whole chain on the node, including the pages that only this engine holds.
         if self._offers_prefix or permit.local:
-            self._repeat(path, last, [path.attention(first, last), *path.resume_pages(last)], permit, request)
+            self._repeat(path, last, [path.attention(first, last), *path.resume_pages(last)], permit, origin)
         elif all(map(path.is_saved, path.spans)):  # otherwise the state could follow a NaN that no save has seen
-            self._repeat(path, last, path.resume_pages(last), permit, request)
+            self._repeat(path, last, path.resume_pages(last), permit, origin)
 
-    def _repeat(self, path: Path, last: Span, transfers: list[Transfer], permit: Permit, request: Any) -> None:
+    def _repeat(self, path: Path, last: Span, transfers: list[Transfer], permit: Permit, origin: Chain) -> None:
         """Queue a save that SGLang has not asked for. All its transfers end with the tree node `last`."""
         if not transfers:
             return
-        save = _Save(_chain_of(path, last, transfers, request), is_repeated=True, unlock=lock(path.cache, last.node))
+        chain = dataclasses.replace(_chain_of(path, last, transfers), request=origin.request, session=origin.session)
+        save = _Save(chain, is_repeated=True, unlock=lock(path.cache, last.node))
         queue_offload(path.cache)
         self._append(save, transfers, permit)
 
@@ -249,6 +251,9 @@ class Saves:
         # SGLang keeps no record of a repeated save, and one fails routinely while another request is writing
         # the same prefix. Real failures have been logged.
         if save.is_repeated:
+            # The request may hit in SGLang's cache and add no page, so that no other save would pass on its priority.
+            if self._has_priority(save.chain):
+                self._on_saved(save.chain, save.hashes)
             return True
         if save.result.result():
             self._on_saved(save.chain, save.hashes)
@@ -315,7 +320,7 @@ class Saves:
         self._faulty_keys.clear()
 
 
-def _chain_of(path: Path, last: Span, transfers: list[Transfer], request: Any = None) -> Chain:
+def _chain_of(path: Path, last: Span, transfers: list[Transfer]) -> Chain:
     """Return the chain of transfers that all end with one tree node. A window may begin before that node."""
     first = last.end - max(len(transfer.keys) for transfer in transfers)
-    return Chain(path.keys[: last.end], first, request=request)
+    return Chain(path.keys[: last.end], first)

@@ -3,7 +3,6 @@ import datetime
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from kvtier.v1 import directory_pb2 as _directory_pb2
-from kvtier.v1 import pages_pb2 as _pages_pb2
 from kvtier.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -24,7 +23,7 @@ ELSEWHERE_REFUSE: Elsewhere
 ELSEWHERE_MIGRATE: Elsewhere
 
 class SessionInfo(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "migrations", "owner_up", "backup_name", "owner_usage", "absent_blocks", "migration", "pinned", "mirror", "mirror_lag_blocks")
+    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "ttl", "idle", "opened", "migrations", "owner_up", "backup_name", "owner_usage", "absent_blocks", "migration", "pinned")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -38,7 +37,7 @@ class SessionInfo(_message.Message):
     TARGET_NAME_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
-    RETENTION_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
     IDLE_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
     MIGRATIONS_FIELD_NUMBER: _ClassVar[int]
@@ -48,8 +47,6 @@ class SessionInfo(_message.Message):
     ABSENT_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     MIGRATION_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
-    MIRROR_FIELD_NUMBER: _ClassVar[int]
-    MIRROR_LAG_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
@@ -63,7 +60,7 @@ class SessionInfo(_message.Message):
     target_name: str
     blocks: int
     tokens: int
-    retention: _pages_pb2.Retention
+    ttl: _duration_pb2.Duration
     idle: _duration_pb2.Duration
     opened: _timestamp_pb2.Timestamp
     migrations: int
@@ -73,9 +70,7 @@ class SessionInfo(_message.Message):
     absent_blocks: int
     migration: MigrationProgress
     pinned: bool
-    mirror: bool
-    mirror_lag_blocks: int
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., owner_usage: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ..., mirror: bool = ..., mirror_lag_blocks: _Optional[int] = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., owner_usage: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
 
 class TierUsage(_message.Message):
     __slots__ = ("tier", "blocks", "bytes")
@@ -88,26 +83,24 @@ class TierUsage(_message.Message):
     def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "requester", "pin", "mirror")
+    __slots__ = ("session", "tenant", "namespace_id", "ttl", "block_hashes", "elsewhere", "requester", "pin")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    RETENTION_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     ELSEWHERE_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
-    MIRROR_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
-    retention: _pages_pb2.Retention
+    ttl: _duration_pb2.Duration
     block_hashes: bytes
     elsewhere: Elsewhere
     requester: str
     pin: bool
-    mirror: bool
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., requester: _Optional[str] = ..., pin: bool = ..., mirror: bool = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., requester: _Optional[str] = ..., pin: bool = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
     __slots__ = ("session", "taken_over", "lost_blocks")
@@ -210,22 +203,6 @@ class ListSessionsResponse(_message.Message):
     next_page_token: str
     total_size: int
     def __init__(self, sessions: _Optional[_Iterable[_Union[SessionInfo, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., total_size: _Optional[int] = ...) -> None: ...
-
-class RetainSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "retention", "requester")
-    SESSION_FIELD_NUMBER: _ClassVar[int]
-    TENANT_FIELD_NUMBER: _ClassVar[int]
-    RETENTION_FIELD_NUMBER: _ClassVar[int]
-    REQUESTER_FIELD_NUMBER: _ClassVar[int]
-    session: str
-    tenant: str
-    retention: _pages_pb2.Retention
-    requester: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., requester: _Optional[str] = ...) -> None: ...
-
-class RetainSessionResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
 
 class CloseSessionRequest(_message.Message):
     __slots__ = ("session", "tenant", "forced", "requester")

@@ -57,11 +57,6 @@ class SessionsServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_sessions__pb2.ListSessionsRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_sessions__pb2.ListSessionsResponse.FromString,
                 _registered_method=True)
-        self.RetainSession = channel.unary_unary(
-                '/kvtier.v1.SessionsService/RetainSession',
-                request_serializer=kvtier_dot_v1_dot_sessions__pb2.RetainSessionRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_sessions__pb2.RetainSessionResponse.FromString,
-                _registered_method=True)
         self.CloseSession = channel.unary_unary(
                 '/kvtier.v1.SessionsService/CloseSession',
                 request_serializer=kvtier_dot_v1_dot_sessions__pb2.CloseSessionRequest.SerializeToString,
@@ -118,13 +113,6 @@ class SessionsServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RetainSession(self, request, context):
-        """RetainSession sets the retention of a session's blocks.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def CloseSession(self, request, context):
         """CloseSession ends a session. Its blocks remain as ordinary cache entries. Idempotent.
         """
@@ -169,11 +157,6 @@ def add_SessionsServiceServicer_to_server(servicer, server):
                     servicer.ListSessions,
                     request_deserializer=kvtier_dot_v1_dot_sessions__pb2.ListSessionsRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_sessions__pb2.ListSessionsResponse.SerializeToString,
-            ),
-            'RetainSession': grpc.unary_unary_rpc_method_handler(
-                    servicer.RetainSession,
-                    request_deserializer=kvtier_dot_v1_dot_sessions__pb2.RetainSessionRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_sessions__pb2.RetainSessionResponse.SerializeToString,
             ),
             'CloseSession': grpc.unary_unary_rpc_method_handler(
                     servicer.CloseSession,
@@ -302,33 +285,6 @@ class SessionsService(object):
             '/kvtier.v1.SessionsService/ListSessions',
             kvtier_dot_v1_dot_sessions__pb2.ListSessionsRequest.SerializeToString,
             kvtier_dot_v1_dot_sessions__pb2.ListSessionsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RetainSession(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.SessionsService/RetainSession',
-            kvtier_dot_v1_dot_sessions__pb2.RetainSessionRequest.SerializeToString,
-            kvtier_dot_v1_dot_sessions__pb2.RetainSessionResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -24,7 +24,7 @@ from sglang.srt import runtime_context
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.server_args import ServerArgs
 from sglang_ranks import PAGE, Engine, attention_pool, model_config
-from test_session_tracker import block_priorities, find_session, session_terms, start_two_nodes
+from test_session_tracker import block_priorities, find_session, session_ttl, start_two_nodes
 
 import kvtier
 from kvtier.sglang import keys, release, weights
@@ -307,13 +307,6 @@ def test_weight_update_hides_old_pages(engines: Any, node: Node, model: str) -> 
     assert engine.restore(tokens) == 2 * PAGE
 
 
-def test_engine_setting_mirrors_sessions(engines: Any, nodes: Nodes) -> None:
-    first, _ = start_two_nodes(nodes)
-    engines(first, "gqa", (0, 1), mirror_sessions=True).compute(prompt(3), session="talk")
-    with local_client(first) as client:
-        eventually("the mirror", lambda: getattr(find_session(client, "talk"), "mirror_lag_blocks", None) == 0)
-
-
 @pytest.mark.parametrize("trusted", [False, True])
 def test_session_opens_on_the_operators_terms(engines: Any, nodes: Nodes, caplog: Any, trusted: bool) -> None:
     def ignored_fields() -> float:
@@ -329,10 +322,22 @@ def test_session_opens_on_the_operators_terms(engines: Any, nodes: Nodes, caplog
 
     with local_client(node) as client:
         eventually("the appends", lambda: getattr(find_session(client, "talk"), "blocks", 0) == 3)
-    assert session_terms(node, "talk") == ((70, 5000, True) if trusted else (0, 900, False))
+    assert session_ttl(node, "talk") == (5000 if trusted else 900)
     eventually("the priority", lambda: set(block_priorities(node).values()) == {70 if trusted else 0})
-    assert ignored_fields() - before == (0 if trusted else 6)
-    assert caplog.text.count("trust_requests is off") == (0 if trusted else 3)
+    assert ignored_fields() - before == (0 if trusted else 4)
+    assert caplog.text.count("trust_requests is off") == (0 if trusted else 2)
+
+
+@pytest.mark.parametrize("session", ["", "talk"])
+def test_priority_covers_a_hit_from_a_peer(engines: Any, nodes: Nodes, session: str) -> None:
+    first, second = start_two_nodes(nodes)
+    tokens = prompt(3)
+    engines(first, "gqa", (0, 1)).compute(tokens)
+    there = engines(second, "gqa", (0, 1), fetch_timeout=60, trust_requests=True)
+
+    fields = {"session": session, "custom_params": {"kvtier": {"priority": 70}}}
+    eventually("a hit on the other node", lambda: there.restore(tokens, **fields) == 3 * PAGE)
+    eventually("the priority", lambda: list(block_priorities(second).values()) == [70] * 3)
 
 
 @pytest.mark.parametrize("trusted", [False, True])
@@ -368,15 +373,6 @@ def test_one_session_covers_all_ranks_and_follows_its_requests(engines: Any, nod
         eventually("a hit on the other node", lambda: there.restore(tokens, session="talk") == 5 * PAGE)
         there.compute(tokens, session="talk")
         eventually("the session to move and grow", lambda: session_is("second", 7))
-
-        with local_client(second) as owner:
-
-            def is_mirrored() -> bool:
-                return getattr(find_session(owner, "talk"), "mirror_lag_blocks", None) is not None
-
-            assert not is_mirrored()
-            there.restore(prompt(9), session="talk", custom_params={"kvtier": {"mirror": True}})
-            eventually("the mirror", is_mirrored)
     assert "finding a page's prefix" not in failures()
 
 

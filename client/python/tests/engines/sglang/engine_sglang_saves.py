@@ -26,6 +26,7 @@ from sglang.srt import runtime_context
 from sglang.srt.managers.io_struct import OpenSessionReqInput, SessionParams
 from sglang.srt.mem_cache.base_prefix_cache import EvictParams
 from sglang_engine import PAGE_BYTES, PAGE_TOKENS, in_parent, metrics, on_ranks
+from test_session_tracker import block_priorities
 
 from kvtier.sglang import exclusive as exclusive_cache
 
@@ -226,8 +227,8 @@ def test_new_pages_do_not_lie_behind_a_gap_after_a_restart(run: Run, model: str,
 
 
 @each_model
-@pytest.mark.parametrize("fields", [{}, {"mirror": True}, {"priority": 10}], ids=str)
-def test_only_a_priority_or_mirror_duplicates_what_an_exclusive_engine_holds(run: Run, model: str, fields: Any) -> None:
+@pytest.mark.parametrize("fields", [{}, {"priority": 10}], ids=str)
+def test_only_a_priority_duplicates_what_an_exclusive_engine_holds(run: Run, model: str, fields: Any) -> None:
     def scenario(server: Server) -> int:
         server.hit(text(1, 20), session_id="chat")
         server.restart_node()  # like an eviction of all that the engine holds
@@ -236,6 +237,22 @@ def test_only_a_priority_or_mirror_duplicates_what_an_exclusive_engine_holds(run
         return server.stored(conversation)
 
     assert run(scenario, model, True, ranks=2, trust_requests=True) == (30 if fields else 0)
+
+
+@each_model
+@each_mode
+@pytest.mark.parametrize("session", [None, "chat"])
+def test_priority_covers_a_hit_that_adds_no_page(
+    run: Run, node: Node, model: str, exclusive: bool, session: str | None
+) -> None:
+    def scenario(server: Server) -> None:
+        prompt = [*text(1, 20), 7]
+        server.hit(prompt)
+        server.restart_node()  # like an eviction of all that the engine holds
+        assert server.hit(prompt, session_id=session, custom_params={"kvtier": {"priority": 10}}) == 20
+        eventually("the priority", lambda: list(block_priorities(node).values()) == [10] * 20)
+
+    run(scenario, model, exclusive, trust_requests=True)
 
 
 def test_prefix_is_offered_once_per_request_and_not_copied(run: Run, node: Node) -> None:

@@ -12,7 +12,7 @@ from engine_vllm_sim import Layer, SimulatedEngine
 from engine_vllm_stepped import start_session_node
 from hostile_fields import FORGERY, HINT, ODD_VALUES, assert_not_forged, fuzzed, transfer_params
 from launcher import Node, Nodes
-from test_session_tracker import block_priorities, find_session, session_terms, start_two_nodes
+from test_session_tracker import block_priorities, find_session, list_blocks, session_ttl, start_two_nodes
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
@@ -44,15 +44,15 @@ def test_session_opens_on_the_operators_terms(start: Start, nodes: Nodes, vllm_l
 
     client = engine.connector_scheduler.link.client
     eventually("the appends", lambda: getattr(find_session(client, "chat"), "blocks", 0) == 3)
-    assert session_terms(node, "chat") == ((70, 5000, True) if trusted else (0, 900, False))
-    assert set(block_priorities(node).values()) == {70 if trusted else 0}
+    assert session_ttl(node, "chat") == (5000 if trusted else 900)
+    eventually("the priority", lambda: set(block_priorities(node).values()) == {70 if trusted else 0})
     assert engine.params["0"]["kvtier_handover"]["blocks"] == 3
-    assert engine.metric("ignored_fields") == (0 if trusted else 10)
-    assert vllm_log.text.count("trust_requests is off") == (0 if trusted else 5)
+    assert engine.metric("ignored_fields") == (0 if trusted else 8)
+    assert vllm_log.text.count("trust_requests is off") == (0 if trusted else 4)
 
 
-@pytest.mark.parametrize("fields", [{}, {"mirror": True}, {"priority": 10}], ids=str)
-def test_only_a_priority_or_mirror_duplicates_a_peers_blocks(
+@pytest.mark.parametrize("fields", [{}, {"priority": 10}], ids=str)
+def test_only_a_priority_duplicates_a_peers_blocks(
     start: Start, nodes: Nodes, fields: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A node also stores its own copy while it is still joining, or if the peer takes half of this timeout to answer.
@@ -70,6 +70,26 @@ def test_only_a_priority_or_mirror_duplicates_a_peers_blocks(
     there.drain()
     eventually("the appends", lambda: getattr(find_session(client, "chat"), "blocks", 0) == 3)
     assert len(block_priorities(second)) == (3 if fields else 0)
+
+
+@pytest.mark.parametrize("session", [{}, {"session": "chat"}], ids=str)
+@pytest.mark.parametrize("source", ["engine", "node", "peer"])
+def test_priority_covers_a_hit(start: Start, nodes: Nodes, source: str, session: Any) -> None:
+    first, second = start_two_nodes(nodes)
+    second.wait_healthy()
+    engine = start(second, trust_requests=True, session_ttl=900)
+    writer = {"engine": lambda: engine, "node": lambda: start(second), "peer": lambda: start(first)}[source]()
+    writer.add(prompt(100), 1)
+    writer.drain()
+    client, ns = engine.connector_scheduler.link.client, engine.connector_scheduler.link.namespace()
+    hashes = [bytes.fromhex(block) for block in block_priorities(first if source == "peer" else second)]
+    for block in hashes:
+        eventually("a claim", lambda block=block: client.lookup(ns, [block]).usable_blocks == 1)
+
+    engine.add(prompt(100), 1, {"kvtier": {"priority": 70} | session})
+    engine.drain()
+    eventually("the priority", lambda: list(block_priorities(second).values()) == [70] * 3)
+    assert all(0 < float(block["retentionLeft"].removesuffix("s")) <= 900 for block in list_blocks(second))
 
 
 def serve_all(engine: SimulatedEngine, cases: list[dict[str, Any]]) -> None:

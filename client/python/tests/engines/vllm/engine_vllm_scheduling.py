@@ -949,20 +949,6 @@ def test_routed_engine_registers_and_opens_session_from_header(start: Start, nod
     assert (route["url"], route["owner"]["node"]) == ("http://10.0.0.1:8000", "first")
 
 
-@pytest.mark.parametrize("setting", [False, True])
-def test_engine_setting_mirrors_sessions(start: Start, nodes: Nodes, setting: bool) -> None:
-    node, _ = start_two_nodes(nodes)
-    engine = start(node, engine_url="http://10.0.0.1:8000", mirror_sessions=setting)
-    engine.add(prompt(2 * BLOCK + 1), session_id="chat")
-    engine.drain()
-
-    def session_field(name: str) -> Any:
-        return getattr(find_session(engine.connector_scheduler.link.client, "chat"), name, None)
-
-    eventually("the blocks to be appended", lambda: session_field("blocks") == 2)
-    eventually("the mirror", lambda: session_field("mirror_lag_blocks") == (0 if setting else None))
-
-
 @pytest.mark.parametrize("url", ["10.0.0.1:8000", "http://0.0.0.0:8000", "http://a:8000/v1", "http://a:70000"])
 def test_invalid_engine_url_is_refused_without_a_node(weights: str, url: str) -> None:
     with pytest.raises(kvtier.InvalidError, match="engine_url"):

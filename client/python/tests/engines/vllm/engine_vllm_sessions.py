@@ -77,7 +77,7 @@ def test_two_turns(llm: Any, cluster_nodes: tuple[Node, Node], model: Any) -> No
     assert wait_for_blocks(llm, "chat", 5).tokens == 160
 
     hashes = [block_hash.hex() for block_hash in vllm_hashes(llm, (ids + answer)[:160])]
-    assert {block_priorities(cluster_nodes[0]).get(block_hash) for block_hash in hashes} == {70}
+    eventually("the priority", lambda: {block_priorities(cluster_nodes[0]).get(block) for block in hashes} == {70})
     clear_vllm_cache(llm)
     turn = ids + answer + prompt(40, seed=8501)
     assert generate(llm, [turn], params=params) == [(reference_tokens(model, turn), 160)]

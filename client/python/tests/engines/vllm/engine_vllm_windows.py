@@ -260,9 +260,8 @@ def test_preempted_request_resumes_where_it_was(rig: Rig, node: Node, model: str
     assert hit(engine, tokens) == (len(tokens) - 1) // BLOCK * BLOCK
 
 
-@pytest.mark.parametrize("event", ["migration", "failover"])
 @pytest.mark.parametrize(("model", "expected"), [("window", 704), ("page sizes", 640), ("qwen", 128)])
-def test_session_resumes_inside_its_reply(rig: Rig, nodes: Nodes, model: str, expected: int, event: str) -> None:
+def test_session_resumes_inside_its_reply(rig: Rig, nodes: Nodes, model: str, expected: int) -> None:
     """A recurrent model has no state inside a reply, so it resumes at the end of the prompt."""
     flags = CLUSTER | {"ram": f"{RAM_MIB}MiB", "nvme": "0"}
     there = nodes(name="there", bootstrap="true", election_timeout="100ms", **flags)
@@ -270,14 +269,11 @@ def test_session_resumes_inside_its_reply(rig: Rig, nodes: Nodes, model: str, ex
     source, target = (start_on_full_node(rig, node, model, settings=TRUSTING) for node in (here, there))
     client = source.connector_scheduler.link.client
 
-    request = source.send(text(130), 1000, params={"kvtier": {"session": "chat", "mirror": event == "failover"}})
+    request = source.send(text(130), 1000, params={"kvtier": {"session": "chat"}})
     source.step_until(lambda: request.num_tokens > 750)  # after two flushes
     eventually("the append", lambda: getattr(find_session(client, "chat"), "blocks", 0) == 22)
     evict_spare_pages(here, source)
-    if event == "migration":
-        migrate_session(client, "chat", "there")
-    else:
-        eventually("the mirror", lambda: find_session(client, "chat").mirror_lag_blocks == 0)
+    migrate_session(client, "chat", "there")
     here.kill()
 
     evict_spare_pages(there, target)

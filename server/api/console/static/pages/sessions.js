@@ -82,7 +82,6 @@ function sessionDetails({ session: s, ranges }) {
     ["State", [stateBadge(s), s.pinned && badge("pinned")]],
     ["Owner", ownerText(s)],
     ["Backup of its hashes", s.backupName || NONE],
-    s.mirror && ["Blocks not yet mirrored there", s.mirrorLagBlocks === undefined ? NONE : count(s.mirrorLagBlocks)],
     ["Length", `${count(s.tokens)} tokens in ${count(s.blocks)} blocks`],
     ["Opened", s.opened ? time(s.opened) : NONE],
     ["Idle", idleTime(s)],
