@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -40,11 +39,7 @@ func TestCopiesAdoptBorrowedBlocks(t *testing.T) {
 	withEachLastTier(t, 2, func(t *testing.T, tc *testCluster) {
 		source, target := tc.Nodes[0], tc.Nodes[1]
 		source.Cluster.SetSpillBandwidth(0)
-		for id, purpose := range []kvtierv1.CopyPurpose{
-			kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
-			kvtierv1.CopyPurpose_COPY_PURPOSE_DRAIN,
-			kvtierv1.CopyPurpose_COPY_PURPOSE_UNSPECIFIED, // the source only asks what is missing
-		} {
+		for id, onlyAsks := range []bool{false, true} { // the source may only ask what is missing
 			writePrompts(id, id+1, source)
 			hashes := target.borrow(id)
 			blocks := make([]cluster.Block, len(hashes))
@@ -58,7 +53,7 @@ func TestCopiesAdoptBorrowedBlocks(t *testing.T) {
 			}
 
 			var err error
-			if purpose == kvtierv1.CopyPurpose_COPY_PURPOSE_UNSPECIFIED {
+			if onlyAsks {
 				err = source.Cluster.MissingParts(
 					t.Context(),
 					target.ID,
@@ -67,10 +62,10 @@ func TestCopiesAdoptBorrowedBlocks(t *testing.T) {
 					make([]paging.PartSet, len(blocks)),
 				)
 			} else {
-				_, _, err = source.copyTo(target, blocks, purpose)
+				_, _, err = source.copyTo(target, blocks)
 			}
 			if listed := target.countListedOf(hashes); err != nil || listed != len(hashes) {
-				t.Errorf("%v: the directory lists %d of %d blocks; error: %v", purpose, listed, len(hashes), err)
+				t.Errorf("case %d: the directory lists %d of %d blocks; error: %v", id, listed, len(hashes), err)
 			}
 		}
 	})

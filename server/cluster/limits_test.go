@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -20,7 +19,7 @@ func setLimits(q tier.Quota, nodes ...*testNode) {
 }
 
 // copyPrompt sends a prompt of writePrompts to another node's disk.
-func (node *testNode) copyPrompt(id int, to *testNode, purpose kvtierv1.CopyPurpose) error {
+func (node *testNode) copyPrompt(id int, to *testNode) error {
 	blocks := make([]cluster.Block, promptBlocks)
 	for i, hash := range chain(id, 0, promptBlocks) {
 		blocks[i] = cluster.Block{
@@ -28,7 +27,7 @@ func (node *testNode) copyPrompt(id int, to *testNode, purpose kvtierv1.CopyPurp
 		}
 	}
 	return node.Cluster.Copy(node.tc.T.Context(), blocks, cluster.CopyOptions{
-		To: to.ID, Purpose: purpose, Tier: paging.TierNVMe,
+		To: to.ID, Tier: paging.TierNVMe,
 		OnBatch: func(int, int64, []paging.Reason) error { return nil },
 	})
 }
@@ -53,9 +52,9 @@ func TestCopiesKeepTheirAge(t *testing.T) {
 			Namespace: tc.NamespaceID, Hashes: chain(0, 0, promptBlocks), Deadline: time.Now().Add(time.Hour),
 		})
 		if err := errors.Join(err,
-			from.copyPrompt(1, to, kvtierv1.CopyPurpose_COPY_PURPOSE_DRAIN),
-			from.copyPrompt(2, to, kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION),
-			from.copyPrompt(3, to, kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION),
+			from.copyPrompt(1, to),
+			from.copyPrompt(2, to),
+			from.copyPrompt(3, to),
 		); err != nil {
 			t.Fatal(err)
 		}
@@ -98,7 +97,7 @@ func TestLessStrictPeersGetNoPages(t *testing.T) {
 			writePrompts(2*id, 2*id+2, from)
 			tc.waitForClaims()
 
-			err := from.copyPrompt(2*id, to, kvtierv1.CopyPurpose_COPY_PURPOSE_DRAIN)
+			err := from.copyPrompt(2*id, to)
 			hits, problems := to.Read(chain(2*id+1, 0, promptBlocks)), from.Cluster.LaxPeers()
 			if isLax := q != strict; isLax != (err != nil) || isLax != (hits == 0) || isLax != (len(problems) > 0) {
 				t.Errorf("with %+v: copy: %v, %d hits, problems %q", q, err, hits, problems)

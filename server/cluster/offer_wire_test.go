@@ -305,7 +305,6 @@ func TestRefusedNamespaceOnTheWire(t *testing.T) {
 		_, queryErr := peer.GetMissingParts(t.Context(), &kvtierv1.GetMissingPartsRequest{Namespace: ns})
 		_, pullErr := peer.PullBlocks(t.Context(), &kvtierv1.PullBlocksRequest{
 			Namespace: ns, BlockHashes: paging.PackHashes(chain(0, 0, 1)), Positions: []uint32{0},
-			Purpose: kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
 		})
 		for _, err := range []error{queryErr, pullErr} {
 			if err == nil || wireCodes(err) != "InvalidArgument ERROR_CODE_BAD_LAYOUT" {

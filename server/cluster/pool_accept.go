@@ -188,7 +188,6 @@ func pullRequestOf(o *tier.Offer) *kvtierv1.PullBlocksRequest {
 		BlockHashes: paging.PackHashes(o.Hashes()),
 		Parts:       o.Parts.Words(),
 		Tier:        kvtierv1.Tier_TIER_RAM, // write-back takes them from there, like any block
-		Purpose:     kvtierv1.CopyPurpose_COPY_PURPOSE_SPILL,
 	}
 	for i := range o.Blocks {
 		req.Positions = append(req.Positions, o.Blocks[i].Position)

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -13,11 +12,10 @@ import (
 func TestRefusalIsNotABadLayout(t *testing.T) {
 	t.Parallel()
 	withOfferPair(t, func(t *testing.T, p offerPair) {
-		const purpose = kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION
 		setLimits(tier.Quota{RAMOnly: true}, p.from)
 		writePrompts(0, 1, p.from)
 		results := map[string]error{
-			"copy to a laxer peer":     p.from.copyPrompt(0, p.to, purpose),
+			"copy to a laxer peer":     p.from.copyPrompt(0, p.to),
 			"drain of oversized pages": p.drain(p.oversizedNamespace(), chain(0, 0, 1)),
 		}
 
@@ -25,7 +23,7 @@ func TestRefusalIsNotABadLayout(t *testing.T) {
 			"oversized pages": p.oversizedNamespace(), "too many namespaces": p.useUpNamespaces(),
 		} {
 			blocks := []cluster.Block{{Namespace: ns, Hash: chain(0, 0, 1)[0], Parts: paging.PartsOf(0)}}
-			options := cluster.CopyOptions{To: p.to.ID, Purpose: purpose}
+			options := cluster.CopyOptions{To: p.to.ID}
 			missing := make([]paging.PartSet, 1)
 			results["query with "+name] = p.from.Cluster.MissingParts(t.Context(), p.to.ID, ns, blocks, missing)
 			results["copy with "+name] = p.from.Cluster.Copy(t.Context(), blocks, options)

@@ -129,7 +129,6 @@ func (n *Node) PullFrom(
 				Namespace: paging.EncodeNamespace(ns),
 				Parts:     set.Words(),
 				Tier:      kvtierv1.Tier_TIER_RAM,
-				Purpose:   kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
 			}
 			for _, i := range rows {
 				req.BlockHashes = append(req.BlockHashes, hashes[i][:]...)

@@ -6,7 +6,6 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
@@ -49,7 +48,7 @@ func TestCopy(t *testing.T) {
 
 		// Replicating blocks 1 to 5 copies one page of block 1 and both pages of blocks 2 and 3.
 		before := target.Tiers.Metrics()
-		bytes, reasons, err := tc.Nodes[0].copyTo(target, blocks[1:], kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION)
+		bytes, reasons, err := tc.Nodes[0].copyTo(target, blocks[1:])
 		if err != nil || bytes != 5*pageBytes {
 			t.Fatalf("copied %d bytes, %v; want 5 pages", bytes, err)
 		}
@@ -106,7 +105,7 @@ func TestMigrationToFullNode(t *testing.T) {
 		parts := tc.Namespace.Layout.AllParts()
 		for i, hash := range hashes {
 			blocks := []cluster.Block{{Namespace: tc.Namespace, Hash: hash, Parts: parts, Position: uint32(i)}}
-			_, _, err := source.copyTo(target, blocks, kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION)
+			_, _, err := source.copyTo(target, blocks)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -121,11 +120,10 @@ func TestMigrationToFullNode(t *testing.T) {
 func (node *testNode) copyTo(
 	target *testNode,
 	blocks []cluster.Block,
-	purpose kvtierv1.CopyPurpose,
 ) (sent int64, reasons []paging.Reason, err error) {
 	reasons = make([]paging.Reason, len(blocks))
 	err = node.Cluster.Copy(node.tc.T.Context(), blocks, cluster.CopyOptions{
-		To: target.ID, Purpose: purpose, Tier: paging.TierRAM,
+		To: target.ID, Tier: paging.TierRAM,
 		OnBatch: func(first int, bytes int64, batch []paging.Reason) error {
 			sent += bytes
 			copy(reasons[first:], batch)
@@ -135,27 +133,16 @@ func (node *testNode) copyTo(
 	return sent, reasons, err
 }
 
-func TestPurposeDecidesRank(t *testing.T) {
+func TestCopiedBlocksAreAHandover(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		source, target := tc.Nodes[0], tc.Nodes[1]
-		for purpose, want := range map[kvtierv1.CopyPurpose]struct {
-			rank tier.Rank
-			err  error
-		}{
-			kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION:   {rank: tier.RankHandover},
-			kvtierv1.CopyPurpose_COPY_PURPOSE_DRAIN:       {rank: 0},
-			kvtierv1.CopyPurpose_COPY_PURPOSE_SPILL:       {err: paging.ErrInvalid}, // needs an offer
-			kvtierv1.CopyPurpose_COPY_PURPOSE_UNSPECIFIED: {err: paging.ErrInvalid},
-		} {
-			hashes := chain(int(purpose), 0, 1)
-			source.Write(hashes, 0, clustertest.Page)
-			blocks := []cluster.Block{{Namespace: tc.Namespace, Hash: hashes[0], Parts: paging.PartsOf(0)}}
-			_, _, err := source.copyTo(target, blocks, purpose)
-			got := target.Tiers.BlockState(paging.BlockID{Namespace: tc.NamespaceID, Hash: hashes[0]})
-			if !errors.Is(err, want.err) || got.Rank != want.rank || got.Parts.IsEmpty() != (err != nil) {
-				t.Errorf("%v: got %+v, %v; want %+v", purpose, got, err, want)
-			}
+		source, target, hashes := tc.Nodes[0], tc.Nodes[1], chain(1, 0, 1)
+		source.Write(hashes, 0, clustertest.Page)
+		blocks := []cluster.Block{{Namespace: tc.Namespace, Hash: hashes[0], Parts: paging.PartsOf(0)}}
+		_, _, err := source.copyTo(target, blocks)
+		got := target.Tiers.BlockState(paging.BlockID{Namespace: tc.NamespaceID, Hash: hashes[0]})
+		if err != nil || got.Rank != tier.RankHandover || got.Parts.IsEmpty() {
+			t.Errorf("got %+v, %v; want a stored block with the rank of a handover", got, err)
 		}
 	})
 }

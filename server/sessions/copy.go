@@ -12,7 +12,6 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 	"github.com/kvtier/kvtier/tier"
@@ -35,7 +34,6 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 		// Without a requested tier, the blocks go to the target's RAM.
 		event.Bytes, absent, err = m.copyBlocks(ctx, &missing, arrivedBytes, cluster.CopyOptions{
 			To:      mg.to,
-			Purpose: kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
 			Tier:    cmp.Or(mg.opts.tier, paging.TierRAM),
 			Owner:   mg.owner(),
 			Limiter: mg.limiter,

@@ -25,63 +25,6 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// CopyPurpose decides the rank that copied blocks get on the receiver.
-type CopyPurpose int32
-
-const (
-	// Invalid.
-	CopyPurpose_COPY_PURPOSE_UNSPECIFIED CopyPurpose = 0
-	// A session moves. Its blocks are a handover.
-	CopyPurpose_COPY_PURPOSE_MIGRATION CopyPurpose = 1
-	// The caller is being drained.
-	CopyPurpose_COPY_PURPOSE_DRAIN CopyPurpose = 2
-	// The caller is about to evict the blocks. They keep their rank. Only valid within OfferBlocks.
-	CopyPurpose_COPY_PURPOSE_SPILL CopyPurpose = 3
-)
-
-// Enum value maps for CopyPurpose.
-var (
-	CopyPurpose_name = map[int32]string{
-		0: "COPY_PURPOSE_UNSPECIFIED",
-		1: "COPY_PURPOSE_MIGRATION",
-		2: "COPY_PURPOSE_DRAIN",
-		3: "COPY_PURPOSE_SPILL",
-	}
-	CopyPurpose_value = map[string]int32{
-		"COPY_PURPOSE_UNSPECIFIED": 0,
-		"COPY_PURPOSE_MIGRATION":   1,
-		"COPY_PURPOSE_DRAIN":       2,
-		"COPY_PURPOSE_SPILL":       3,
-	}
-)
-
-func (x CopyPurpose) Enum() *CopyPurpose {
-	p := new(CopyPurpose)
-	*p = x
-	return p
-}
-
-func (x CopyPurpose) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (CopyPurpose) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_peers_proto_enumTypes[0].Descriptor()
-}
-
-func (CopyPurpose) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_peers_proto_enumTypes[0]
-}
-
-func (x CopyPurpose) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use CopyPurpose.Descriptor instead.
-func (CopyPurpose) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{0}
-}
-
 // ProposeRequest is the request of PeerService.Propose.
 type ProposeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -758,9 +701,7 @@ type PullBlocksRequest struct {
 	// Destination tier. TIER_NVME loads into RAM and then flushes, if there is a disk.
 	Tier Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// Parent of each block, 32 bytes each; zero if unknown. Empty: the blocks are consecutive.
-	ParentHashes []byte `protobuf:"bytes,6,opt,name=parent_hashes,json=parentHashes,proto3" json:"parent_hashes,omitempty"`
-	// Why the blocks are copied. Required.
-	Purpose       CopyPurpose `protobuf:"varint,7,opt,name=purpose,proto3,enum=kvtier.v1.CopyPurpose" json:"purpose,omitempty"`
+	ParentHashes  []byte `protobuf:"bytes,6,opt,name=parent_hashes,json=parentHashes,proto3" json:"parent_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -835,13 +776,6 @@ func (x *PullBlocksRequest) GetParentHashes() []byte {
 		return x.ParentHashes
 	}
 	return nil
-}
-
-func (x *PullBlocksRequest) GetPurpose() CopyPurpose {
-	if x != nil {
-		return x.Purpose
-	}
-	return CopyPurpose_COPY_PURPOSE_UNSPECIFIED
 }
 
 // PullBlocksResponse is the response of PeerService.PullBlocks.
@@ -3739,15 +3673,14 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05parts\x18\x03 \x03(\x06R\x05parts\x12#\n" +
 	"\x04tier\x18\x04 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"/\n" +
 	"\x17GetMissingPartsResponse\x12\x14\n" +
-	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\x88\x02\n" +
+	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\xd6\x01\n" +
 	"\x11PullBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1c\n" +
 	"\tpositions\x18\x03 \x03(\aR\tpositions\x12\x18\n" +
 	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12#\n" +
-	"\rparent_hashes\x18\x06 \x01(\fR\fparentHashes\x120\n" +
-	"\apurpose\x18\a \x01(\x0e2\x16.kvtier.v1.CopyPurposeR\apurpose\"D\n" +
+	"\rparent_hashes\x18\x06 \x01(\fR\fparentHashes\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\areasons\x18\x02 \x01(\fR\areasons\"\xe6\x02\n" +
@@ -3943,12 +3876,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x02at\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x02at\x12\x16\n" +
 	"\x06blocks\x18\x02 \x03(\x06R\x06blocks\x12\x16\n" +
 	"\x06tenant\x18\x03 \x01(\x06R\x06tenant\x121\n" +
-	"\arequest\x18\x04 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest*w\n" +
-	"\vCopyPurpose\x12\x1c\n" +
-	"\x18COPY_PURPOSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
-	"\x16COPY_PURPOSE_MIGRATION\x10\x01\x12\x16\n" +
-	"\x12COPY_PURPOSE_DRAIN\x10\x02\x12\x16\n" +
-	"\x12COPY_PURPOSE_SPILL\x10\x032\xc2\x15\n" +
+	"\arequest\x18\x04 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest2\xc2\x15\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -3999,202 +3927,199 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
-var file_kvtier_v1_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_kvtier_v1_peers_proto_goTypes = []any{
-	(CopyPurpose)(0),                   // 0: kvtier.v1.CopyPurpose
-	(*ProposeRequest)(nil),             // 1: kvtier.v1.ProposeRequest
-	(*ProposeResponse)(nil),            // 2: kvtier.v1.ProposeResponse
-	(*GetReplicaStatusRequest)(nil),    // 3: kvtier.v1.GetReplicaStatusRequest
-	(*GetReplicaStatusResponse)(nil),   // 4: kvtier.v1.GetReplicaStatusResponse
-	(*AddressCheck)(nil),               // 5: kvtier.v1.AddressCheck
-	(*StateDigest)(nil),                // 6: kvtier.v1.StateDigest
-	(*GetHeldBlocksRequest)(nil),       // 7: kvtier.v1.GetHeldBlocksRequest
-	(*GetHeldBlocksResponse)(nil),      // 8: kvtier.v1.GetHeldBlocksResponse
-	(*GetMissingPartsRequest)(nil),     // 9: kvtier.v1.GetMissingPartsRequest
-	(*GetMissingPartsResponse)(nil),    // 10: kvtier.v1.GetMissingPartsResponse
-	(*PullBlocksRequest)(nil),          // 11: kvtier.v1.PullBlocksRequest
-	(*PullBlocksResponse)(nil),         // 12: kvtier.v1.PullBlocksResponse
-	(*OfferBlocksRequest)(nil),         // 13: kvtier.v1.OfferBlocksRequest
-	(*OfferedBlock)(nil),               // 14: kvtier.v1.OfferedBlock
-	(*OfferBlocksResponse)(nil),        // 15: kvtier.v1.OfferBlocksResponse
-	(*BlockSettings)(nil),              // 16: kvtier.v1.BlockSettings
-	(*MergeBlockSettingsRequest)(nil),  // 17: kvtier.v1.MergeBlockSettingsRequest
-	(*MergeBlockSettingsResponse)(nil), // 18: kvtier.v1.MergeBlockSettingsResponse
-	(*ProbeBandwidthRequest)(nil),      // 19: kvtier.v1.ProbeBandwidthRequest
-	(*ProbeBandwidthResponse)(nil),     // 20: kvtier.v1.ProbeBandwidthResponse
-	(*PutSessionHashesRequest)(nil),    // 21: kvtier.v1.PutSessionHashesRequest
-	(*PutSessionHashesResponse)(nil),   // 22: kvtier.v1.PutSessionHashesResponse
-	(*GetSessionHashesRequest)(nil),    // 23: kvtier.v1.GetSessionHashesRequest
-	(*GetSessionHashesResponse)(nil),   // 24: kvtier.v1.GetSessionHashesResponse
-	(*NotifyOwnerRequest)(nil),         // 25: kvtier.v1.NotifyOwnerRequest
-	(*NotifyOwnerResponse)(nil),        // 26: kvtier.v1.NotifyOwnerResponse
-	(*GetSessionUsageRequest)(nil),     // 27: kvtier.v1.GetSessionUsageRequest
-	(*GetSessionUsageResponse)(nil),    // 28: kvtier.v1.GetSessionUsageResponse
-	(*GetMigrationRequest)(nil),        // 29: kvtier.v1.GetMigrationRequest
-	(*GetNodeUsageRequest)(nil),        // 30: kvtier.v1.GetNodeUsageRequest
-	(*GetNodeUsageResponse)(nil),       // 31: kvtier.v1.GetNodeUsageResponse
-	(*EvacuateRequest)(nil),            // 32: kvtier.v1.EvacuateRequest
-	(*EvacuateResponse)(nil),           // 33: kvtier.v1.EvacuateResponse
-	(*GetPlanProgressRequest)(nil),     // 34: kvtier.v1.GetPlanProgressRequest
-	(*GetNodeStatusRequest)(nil),       // 35: kvtier.v1.GetNodeStatusRequest
-	(*ListInstancesRequest)(nil),       // 36: kvtier.v1.ListInstancesRequest
-	(*ListInstancesResponse)(nil),      // 37: kvtier.v1.ListInstancesResponse
-	(*ListLocalEnginesRequest)(nil),    // 38: kvtier.v1.ListLocalEnginesRequest
-	(*ListLocalEnginesResponse)(nil),   // 39: kvtier.v1.ListLocalEnginesResponse
-	(*EngineNamespaces)(nil),           // 40: kvtier.v1.EngineNamespaces
-	(*ResolveEventHashesRequest)(nil),  // 41: kvtier.v1.ResolveEventHashesRequest
-	(*ResolveEventHashesResponse)(nil), // 42: kvtier.v1.ResolveEventHashesResponse
-	(*SessionUsage)(nil),               // 43: kvtier.v1.SessionUsage
-	(*SharedRun)(nil),                  // 44: kvtier.v1.SharedRun
-	(*TierUse)(nil),                    // 45: kvtier.v1.TierUse
-	(*EvacuateTarget)(nil),             // 46: kvtier.v1.EvacuateTarget
-	(*GetLocalPurgesRequest)(nil),      // 47: kvtier.v1.GetLocalPurgesRequest
-	(*GetLocalPurgesResponse)(nil),     // 48: kvtier.v1.GetLocalPurgesResponse
-	(*HintSessionRequest)(nil),         // 49: kvtier.v1.HintSessionRequest
-	(*HintSessionResponse)(nil),        // 50: kvtier.v1.HintSessionResponse
-	(*ReservePackRequest)(nil),         // 51: kvtier.v1.ReservePackRequest
-	(*ReservePackResponse)(nil),        // 52: kvtier.v1.ReservePackResponse
-	(*PollTraceRequest)(nil),           // 53: kvtier.v1.PollTraceRequest
-	(*PollTraceResponse)(nil),          // 54: kvtier.v1.PollTraceResponse
-	(*TraceCall)(nil),                  // 55: kvtier.v1.TraceCall
-	nil,                                // 56: kvtier.v1.EngineNamespaces.SettingDigestsEntry
-	(*durationpb.Duration)(nil),        // 57: google.protobuf.Duration
-	(Tier)(0),                          // 58: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 59: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 60: kvtier.v1.SessionRecord
-	(*LeftBlocks)(nil),                 // 61: kvtier.v1.LeftBlocks
-	(*EngineInstance)(nil),             // 62: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 63: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 64: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 65: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 66: kvtier.v1.NodePurgeStatus
-	(*NamespaceSelector)(nil),          // 67: kvtier.v1.NamespaceSelector
-	(*TraceRequest)(nil),               // 68: kvtier.v1.TraceRequest
-	(*GetSessionRequest)(nil),          // 69: kvtier.v1.GetSessionRequest
-	(*MigrateSessionRequest)(nil),      // 70: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 71: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 72: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 73: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 74: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 75: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 76: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 77: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 78: kvtier.v1.GetSessionResponse
-	(*MigrationPlan)(nil),              // 79: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 80: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 81: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 82: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 83: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 84: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 85: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 86: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 87: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 88: kvtier.v1.ScrubPagesResponse
+	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
+	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
+	(*GetReplicaStatusRequest)(nil),    // 2: kvtier.v1.GetReplicaStatusRequest
+	(*GetReplicaStatusResponse)(nil),   // 3: kvtier.v1.GetReplicaStatusResponse
+	(*AddressCheck)(nil),               // 4: kvtier.v1.AddressCheck
+	(*StateDigest)(nil),                // 5: kvtier.v1.StateDigest
+	(*GetHeldBlocksRequest)(nil),       // 6: kvtier.v1.GetHeldBlocksRequest
+	(*GetHeldBlocksResponse)(nil),      // 7: kvtier.v1.GetHeldBlocksResponse
+	(*GetMissingPartsRequest)(nil),     // 8: kvtier.v1.GetMissingPartsRequest
+	(*GetMissingPartsResponse)(nil),    // 9: kvtier.v1.GetMissingPartsResponse
+	(*PullBlocksRequest)(nil),          // 10: kvtier.v1.PullBlocksRequest
+	(*PullBlocksResponse)(nil),         // 11: kvtier.v1.PullBlocksResponse
+	(*OfferBlocksRequest)(nil),         // 12: kvtier.v1.OfferBlocksRequest
+	(*OfferedBlock)(nil),               // 13: kvtier.v1.OfferedBlock
+	(*OfferBlocksResponse)(nil),        // 14: kvtier.v1.OfferBlocksResponse
+	(*BlockSettings)(nil),              // 15: kvtier.v1.BlockSettings
+	(*MergeBlockSettingsRequest)(nil),  // 16: kvtier.v1.MergeBlockSettingsRequest
+	(*MergeBlockSettingsResponse)(nil), // 17: kvtier.v1.MergeBlockSettingsResponse
+	(*ProbeBandwidthRequest)(nil),      // 18: kvtier.v1.ProbeBandwidthRequest
+	(*ProbeBandwidthResponse)(nil),     // 19: kvtier.v1.ProbeBandwidthResponse
+	(*PutSessionHashesRequest)(nil),    // 20: kvtier.v1.PutSessionHashesRequest
+	(*PutSessionHashesResponse)(nil),   // 21: kvtier.v1.PutSessionHashesResponse
+	(*GetSessionHashesRequest)(nil),    // 22: kvtier.v1.GetSessionHashesRequest
+	(*GetSessionHashesResponse)(nil),   // 23: kvtier.v1.GetSessionHashesResponse
+	(*NotifyOwnerRequest)(nil),         // 24: kvtier.v1.NotifyOwnerRequest
+	(*NotifyOwnerResponse)(nil),        // 25: kvtier.v1.NotifyOwnerResponse
+	(*GetSessionUsageRequest)(nil),     // 26: kvtier.v1.GetSessionUsageRequest
+	(*GetSessionUsageResponse)(nil),    // 27: kvtier.v1.GetSessionUsageResponse
+	(*GetMigrationRequest)(nil),        // 28: kvtier.v1.GetMigrationRequest
+	(*GetNodeUsageRequest)(nil),        // 29: kvtier.v1.GetNodeUsageRequest
+	(*GetNodeUsageResponse)(nil),       // 30: kvtier.v1.GetNodeUsageResponse
+	(*EvacuateRequest)(nil),            // 31: kvtier.v1.EvacuateRequest
+	(*EvacuateResponse)(nil),           // 32: kvtier.v1.EvacuateResponse
+	(*GetPlanProgressRequest)(nil),     // 33: kvtier.v1.GetPlanProgressRequest
+	(*GetNodeStatusRequest)(nil),       // 34: kvtier.v1.GetNodeStatusRequest
+	(*ListInstancesRequest)(nil),       // 35: kvtier.v1.ListInstancesRequest
+	(*ListInstancesResponse)(nil),      // 36: kvtier.v1.ListInstancesResponse
+	(*ListLocalEnginesRequest)(nil),    // 37: kvtier.v1.ListLocalEnginesRequest
+	(*ListLocalEnginesResponse)(nil),   // 38: kvtier.v1.ListLocalEnginesResponse
+	(*EngineNamespaces)(nil),           // 39: kvtier.v1.EngineNamespaces
+	(*ResolveEventHashesRequest)(nil),  // 40: kvtier.v1.ResolveEventHashesRequest
+	(*ResolveEventHashesResponse)(nil), // 41: kvtier.v1.ResolveEventHashesResponse
+	(*SessionUsage)(nil),               // 42: kvtier.v1.SessionUsage
+	(*SharedRun)(nil),                  // 43: kvtier.v1.SharedRun
+	(*TierUse)(nil),                    // 44: kvtier.v1.TierUse
+	(*EvacuateTarget)(nil),             // 45: kvtier.v1.EvacuateTarget
+	(*GetLocalPurgesRequest)(nil),      // 46: kvtier.v1.GetLocalPurgesRequest
+	(*GetLocalPurgesResponse)(nil),     // 47: kvtier.v1.GetLocalPurgesResponse
+	(*HintSessionRequest)(nil),         // 48: kvtier.v1.HintSessionRequest
+	(*HintSessionResponse)(nil),        // 49: kvtier.v1.HintSessionResponse
+	(*ReservePackRequest)(nil),         // 50: kvtier.v1.ReservePackRequest
+	(*ReservePackResponse)(nil),        // 51: kvtier.v1.ReservePackResponse
+	(*PollTraceRequest)(nil),           // 52: kvtier.v1.PollTraceRequest
+	(*PollTraceResponse)(nil),          // 53: kvtier.v1.PollTraceResponse
+	(*TraceCall)(nil),                  // 54: kvtier.v1.TraceCall
+	nil,                                // 55: kvtier.v1.EngineNamespaces.SettingDigestsEntry
+	(*durationpb.Duration)(nil),        // 56: google.protobuf.Duration
+	(Tier)(0),                          // 57: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 58: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 59: kvtier.v1.SessionRecord
+	(*LeftBlocks)(nil),                 // 60: kvtier.v1.LeftBlocks
+	(*EngineInstance)(nil),             // 61: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 62: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 63: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 64: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 65: kvtier.v1.NodePurgeStatus
+	(*NamespaceSelector)(nil),          // 66: kvtier.v1.NamespaceSelector
+	(*TraceRequest)(nil),               // 67: kvtier.v1.TraceRequest
+	(*GetSessionRequest)(nil),          // 68: kvtier.v1.GetSessionRequest
+	(*MigrateSessionRequest)(nil),      // 69: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 70: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 71: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 72: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 73: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 74: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 75: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 76: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 77: kvtier.v1.GetSessionResponse
+	(*MigrationPlan)(nil),              // 78: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 79: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 80: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 81: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 82: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 83: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 84: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 85: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 86: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 87: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
-	6,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	57, // 1: kvtier.v1.GetHeldBlocksRequest.load_due_in:type_name -> google.protobuf.Duration
-	58, // 2: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	57, // 3: kvtier.v1.GetHeldBlocksResponse.load_wait:type_name -> google.protobuf.Duration
-	58, // 4: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	58, // 5: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	0,  // 6: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
-	14, // 7: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
-	16, // 8: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
-	16, // 9: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	59, // 10: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	60, // 11: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	43, // 12: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	45, // 13: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	44, // 14: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	46, // 15: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	46, // 16: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	61, // 17: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
-	62, // 18: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	40, // 19: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
-	56, // 20: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
-	63, // 21: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	64, // 22: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	58, // 23: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	65, // 24: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	66, // 25: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	57, // 26: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	67, // 27: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	57, // 28: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
-	57, // 29: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
-	68, // 30: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
-	1,  // 31: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 32: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	7,  // 33: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	9,  // 34: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	11, // 35: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	13, // 36: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	17, // 37: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	19, // 38: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	21, // 39: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	23, // 40: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	25, // 41: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	27, // 42: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	69, // 43: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	49, // 44: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	70, // 45: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	71, // 46: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	29, // 47: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	30, // 48: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	32, // 49: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	34, // 50: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	72, // 51: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	35, // 52: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	73, // 53: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	74, // 54: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	38, // 55: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	75, // 56: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	53, // 57: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
-	47, // 58: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	51, // 59: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	76, // 60: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	77, // 61: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	36, // 62: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	41, // 63: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 64: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 65: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	8,  // 66: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	10, // 67: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	12, // 68: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	15, // 69: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	18, // 70: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	20, // 71: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	22, // 72: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	24, // 73: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	26, // 74: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	28, // 75: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	78, // 76: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	50, // 77: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	79, // 78: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	80, // 79: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	64, // 80: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	31, // 81: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	33, // 82: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	81, // 83: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	82, // 84: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	83, // 85: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	84, // 86: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	85, // 87: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	39, // 88: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	86, // 89: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	54, // 90: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
-	48, // 91: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	52, // 92: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	87, // 93: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	88, // 94: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	37, // 95: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	42, // 96: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	64, // [64:97] is the sub-list for method output_type
-	31, // [31:64] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	5,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
+	56, // 1: kvtier.v1.GetHeldBlocksRequest.load_due_in:type_name -> google.protobuf.Duration
+	57, // 2: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	56, // 3: kvtier.v1.GetHeldBlocksResponse.load_wait:type_name -> google.protobuf.Duration
+	57, // 4: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	57, // 5: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	13, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
+	15, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
+	15, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	58, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	59, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	42, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	44, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	43, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	45, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	45, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	60, // 16: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
+	61, // 17: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	39, // 18: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
+	55, // 19: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
+	62, // 20: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	63, // 21: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	57, // 22: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	64, // 23: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	65, // 24: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	56, // 25: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	66, // 26: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	56, // 27: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
+	56, // 28: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
+	67, // 29: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
+	0,  // 30: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	2,  // 31: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	6,  // 32: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	8,  // 33: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	10, // 34: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	12, // 35: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	16, // 36: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	18, // 37: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	20, // 38: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	22, // 39: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	24, // 40: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	26, // 41: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	68, // 42: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	48, // 43: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	69, // 44: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	70, // 45: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	28, // 46: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	29, // 47: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	31, // 48: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	33, // 49: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	71, // 50: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	34, // 51: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	72, // 52: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	73, // 53: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	37, // 54: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	74, // 55: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	52, // 56: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
+	46, // 57: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	50, // 58: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	75, // 59: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	76, // 60: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	35, // 61: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	40, // 62: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 63: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 64: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	7,  // 65: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	9,  // 66: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	11, // 67: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	14, // 68: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	17, // 69: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	19, // 70: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	21, // 71: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	23, // 72: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	25, // 73: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	27, // 74: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	77, // 75: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	49, // 76: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	78, // 77: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	79, // 78: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	63, // 79: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	30, // 80: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	32, // 81: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	80, // 82: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	81, // 83: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	82, // 84: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	83, // 85: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	84, // 86: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	38, // 87: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	85, // 88: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	53, // 89: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
+	47, // 90: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	51, // 91: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	86, // 92: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	87, // 93: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	36, // 94: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	41, // 95: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	63, // [63:96] is the sub-list for method output_type
+	30, // [30:63] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -4212,14 +4137,13 @@ func file_kvtier_v1_peers_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
-			NumEnums:      1,
+			NumEnums:      0,
 			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_kvtier_v1_peers_proto_goTypes,
 		DependencyIndexes: file_kvtier_v1_peers_proto_depIdxs,
-		EnumInfos:         file_kvtier_v1_peers_proto_enumTypes,
 		MessageInfos:      file_kvtier_v1_peers_proto_msgTypes,
 	}.Build()
 	File_kvtier_v1_peers_proto = out.File

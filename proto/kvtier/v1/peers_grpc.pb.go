@@ -73,7 +73,8 @@ type PeerServiceClient interface {
 	// GetMissingParts reports which of the caller's block parts the receiver does not hold. The
 	// receiver no longer treats the others as duplicates.
 	GetMissingParts(ctx context.Context, in *GetMissingPartsRequest, opts ...grpc.CallOption) (*GetMissingPartsResponse, error)
-	// PullBlocks makes the receiver fetch blocks from the caller over a bulk connection.
+	// PullBlocks makes the receiver fetch a session's blocks from the caller over a bulk connection. They rank as a
+	// handover there.
 	PullBlocks(ctx context.Context, in *PullBlocksRequest, opts ...grpc.CallOption) (*PullBlocksResponse, error)
 	// OfferBlocks asks the receiver to keep blocks that the caller wants to evict.
 	OfferBlocks(ctx context.Context, in *OfferBlocksRequest, opts ...grpc.CallOption) (*OfferBlocksResponse, error)
@@ -491,7 +492,8 @@ type PeerServiceServer interface {
 	// GetMissingParts reports which of the caller's block parts the receiver does not hold. The
 	// receiver no longer treats the others as duplicates.
 	GetMissingParts(context.Context, *GetMissingPartsRequest) (*GetMissingPartsResponse, error)
-	// PullBlocks makes the receiver fetch blocks from the caller over a bulk connection.
+	// PullBlocks makes the receiver fetch a session's blocks from the caller over a bulk connection. They rank as a
+	// handover there.
 	PullBlocks(context.Context, *PullBlocksRequest) (*PullBlocksResponse, error)
 	// OfferBlocks asks the receiver to keep blocks that the caller wants to evict.
 	OfferBlocks(context.Context, *OfferBlocksRequest) (*OfferBlocksResponse, error)
