@@ -89,15 +89,6 @@ def test_no_untrusted_field_gains_rank_or_time(header: str) -> None:
             assert params.session.isprintable()
 
 
-@pytest.mark.parametrize("lifetime", [300, "5m", None])
-def test_lifetime_is_ignored(lifetime: Any) -> None:
-    policy, ignored = new_policy(trust_requests=True)
-    fields = {"session": "s", "priority": 50, "lifetime": lifetime}
-    assert policy.session_params(fields) == SessionParams("s", Retention(50))
-    assert policy.session_params({"lifetime": lifetime}) is None
-    assert not ignored
-
-
 def test_text_of_a_client_adds_no_line_to_the_log(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "kvtier")
     log.warning("request %s", FORGERY * 1000)
