@@ -68,7 +68,7 @@ def declared_harmless() -> set[str]:
 
 
 def revision_part(settings: Mapping[str, Any]) -> str:
-    """Return what the settings add to a layout's revision. Without any, an engine keeps its namespace of 0.4."""
+    """Return what the settings add to a layout's revision."""
     return f"settings-{digest(settings)}" if settings else ""
 
 

@@ -58,11 +58,8 @@ def lora_settings(vllm_config: VllmConfig) -> str:
     if lora is None:
         return ""
     modules = lora.target_modules and sorted(set(lora.target_modules))  # None means all modules
-    if modules is not None:
-        return f"{modules} {lora.lora_dtype} "
 
-    # A vLLM without this option applies an adapter's embeddings. Both values are named, because kvtier 0.4 stored
-    # pages of either kind without it.
+    # A vLLM without this option applies an adapter's embeddings.
     applies_embeddings = getattr(lora, "enable_embedding_modules", True)
     return f"{modules} {lora.lora_dtype} embeddings={applies_embeddings} "
 

@@ -788,7 +788,7 @@ def identity_of(engine: Any, started_later: None, tmp_path: Path, monkeypatch: A
 
 
 def test_plain_engines_keep_their_identity(identity_of: Any) -> None:
-    """These values are those of release 0.1. See docs/reference/compatibility.md before changing one."""
+    """See docs/reference/compatibility.md before changing one."""
     found = [identity_of("model"), identity_of("org/model"), identity_of("model", "chat", adapter="model")]
     assert found == [
         ("model", "f6986e319b4a65abe12696f8f3f237e7"),
@@ -801,14 +801,15 @@ def test_spelling_of_a_path_is_not_in_the_namespace(identity_of: Any) -> None:
     assert identity_of("model/.//", adapter="model/") == identity_of("model", adapter="model")
 
 
-def test_snapshot_keeps_its_commit_and_shares_with_the_pinned_hub_name(identity_of: Any) -> None:
-    found = {identity_of("org/model")}
+def test_snapshot_keeps_its_commit_and_shares_with_the_hub_name(identity_of: Any) -> None:
+    found = set()
     for commit in ("0" * 40, "1" * 40):
         Path("models--org--model/refs/main").write_text(commit)
         path = os.path.abspath(f"models--org--model/snapshots/{commit}")
         assert identity_of(path) == identity_of(path, revision=commit) == identity_of("org/model", revision=commit)
+        assert identity_of(path) == identity_of("org/model")
         found |= {identity_of(path, revision=revision) for revision in (None, "v1", "v2")}
-    assert len(found) == 7
+    assert len(found) == 6
     assert identity_of("model", revision="0" * 40) == identity_of("model")
 
 
