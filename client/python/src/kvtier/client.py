@@ -550,7 +550,7 @@ class Client:
         """Let a trace see a counted lookup without blocks, if earlier lookups have found them all."""
         conn = self._reconnector.conn
         was_looked_up = prompt is not None and prompt.engine_blocks < request["first_block"]
-        if was_looked_up and request.get("prompt") and conn is not None and conn.takes_found_prompts:
+        if was_looked_up and request.get("prompt") and conn is not None and not conn.streamed:
             conn.reports.add({"request": request}, request["first_block"])
 
     def _await_touches(self, conn: Connection, call_timeout: float | None) -> float | None:
@@ -660,12 +660,6 @@ class Client:
             raise InvalidError(f"lookup: {len(response.tiers)} tiers for {blocks} blocks")
         return Prefix(response.usable_blocks, response.usable_tokens, decode_tiers(response.tiers))
 
-    @property
-    def orders_loads(self) -> bool:
-        """Whether `admit_load` and load keys work. They need a local node of a release after 0.4."""
-        conn = self._reconnector.conn
-        return conn is not None and conn.orders_loads
-
     def admit_load(
         self, ns: Namespace, hashes: Hashes, load: LoadKey, *, first_block: int = 0, parts: int = 0, max_wait: float = 0
     ) -> Admission:
@@ -673,7 +667,7 @@ class Client:
 
         The node reads at most a short sample of it, to measure the source.
         Later forecasts count the admitted blocks, so the caller must call `end_load` whatever the result.
-        Unless `orders_loads` is true, every hit is admitted.
+        For a streamed client, every hit is admitted.
 
         Args:
             ns: A registered namespace.
@@ -692,7 +686,7 @@ class Client:
         """
         conn = self._connection()
         blocks = count_blocks(hashes)
-        if not blocks or not conn.orders_loads:
+        if not blocks or conn.streamed:
             return Admission(False, blocks, 0)
 
         request = pb.AdmitLoadRequest(
@@ -719,7 +713,7 @@ class Client:
                 waiting, also those of other clients.
         """
         conn = self._reconnector.conn
-        if conn is not None and conn.orders_loads:
+        if conn is not None and not conn.streamed:
             conn.end_load(load.id)
 
     def fetch(

@@ -37,7 +37,6 @@ class Turn:
 
     key: LoadKey
     source: Tier  # the slowest tier that had one of its pages when the prefix was matched
-    timeout: float  # seconds
 
 
 @dataclass
@@ -49,15 +48,15 @@ class LoadJob:
     hashes: list[bytes]
     blocks: BlockIDs
     timeout: float  # seconds
-    force: bool  # load the pages even if the prefill_rate setting says that computing them is faster
     in_memory: bool  # no page was on a disk or a peer when the prefix was matched
     keeps_prefix: bool  # if a page is missing, the request can use the blocks before it
     mapping_id: int = 0  # if nonzero, the pages are mapped at virtual_blocks and nothing is copied
+    mapping_timeout: float = 0  # seconds; replaces timeout for a mapping
     virtual_blocks: BlockIDs = field(default_factory=dict)
     sources: tuple[int, ...] = ()  # if any hash is resharded: each one's tensor-parallel size, or 0 for the engine's
     first_needed: dict[int, int] = field(default_factory=dict)  # by group, a block before which it needs no page
     rows: list[int] | None = None  # if blocks without pages are left out: each hash's distance from block `first`
-    turn: Turn | None = None  # replaces timeout and force, unless the worker's node runs release 0.4
+    turn: Turn | None = None  # None for an audit, which no request waits for
     is_transfer: bool = False  # a prefill engine has handed the prompt over, so the load is no hit
 
     def only_rows(self, rows: list[int]) -> LoadJob:

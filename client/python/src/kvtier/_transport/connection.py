@@ -143,8 +143,6 @@ class Connection:
         self.node = b""
         self.cluster = ""
         self.standalone = False
-        self.takes_found_prompts = False  # the node accepts a LookupReport without blocks
-        self.orders_loads = False  # the node has AdmitLoad, and serves loads by their keys
         self.ttl = _DEFAULT_TTL
         self.latest_purge = 0  # as last announced on the Attach stream
         self.responses = 0  # total messages received; the breaker's liveness signal
@@ -246,8 +244,6 @@ class Connection:
         self.node = welcome.node
         self.cluster = welcome.cluster
         self.standalone = welcome.standalone
-        self.takes_found_prompts = welcome.protocol_version > PREVIOUS_PROTOCOL_VERSION
-        self.orders_loads = welcome.protocol_version > PREVIOUS_PROTOCOL_VERSION
         self._note_purge(welcome.latest_purge)
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
         self._fd_conn = FDConn(_find_fd_socket(self._socket, welcome), welcome.attachment, self.timeouts.dial)

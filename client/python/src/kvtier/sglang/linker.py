@@ -59,7 +59,6 @@ from kvtier.types import BLOCK_HASH_BYTES, Layout, unpack_hashes
 log = logging.getLogger("kvtier")
 
 _PAGE_FORMAT_VERSION = 1  # bump when the arrangement of a page changes
-_LOAD_SECONDS_PER_TOKEN = 0.25 / 1024  # SGLang's default; it applies only with a node of release 0.4
 _SESSION_FIELDS = ("priority", "ttl", *UNSUPPORTED_FIELDS)  # of a request's "kvtier" field
 _WRAPPER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinkerWrapper"
 _CACHE = "mem_cache.unified_radix_cache.UnifiedRadixCache"
@@ -312,9 +311,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
                 self._saves, self._transfers, pools.rank, params, self.record_transfer_ready
             )
 
-        self._fetch_timeout = settings.fetch_timeout
-        self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
-        self._queued_timeout = settings.fetch_timeout if options.is_set("fetch_timeout") else LOAD_TIMEOUT
+        self._load_timeout = settings.fetch_timeout if options.is_set("fetch_timeout") else LOAD_TIMEOUT
 
         rate = PrefillRate(settings.prefill_rate)
         self._timer = PrefillTimer(rate, overlaps=runtime_context.get_schedule().launches_before_result)
@@ -325,7 +322,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             rank=pools.rank,
             local_parts=_local_parts(server_args, pools),
             block_tokens=params.page_size,
-            load_timeout=self._queued_timeout,
+            load_timeout=self._load_timeout,
             running_prefill=lambda: unfinished_prefill(scheduler) if scheduler is not None else 0,
         )
         # Outside an engine there is no queue, so a request loads on arrival.
@@ -431,7 +428,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             if not has_room:
                 return 0, None
 
-        return pages, functools.partial(self._load, Turn(key, result.source, self._queued_timeout))
+        return pages, functools.partial(self._load, Turn(key, result.source))
 
     # Loads.
 
@@ -443,8 +440,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             hashes = keys.hash_keys(chain.keys)
             session = self._session_of(chain)
             pages = Pages.of(chain, hashes, transfers, self.record_transfer_ready)
-            timeout = self._fetch_timeout + self._seconds_per_page * (len(chain.keys) - chain.first)
-            load = self._transfers.load(pages, timeout, turn)
+            load = self._transfers.load(pages, self._load_timeout, turn)
         except Exception as e:
             log_failure("load", e)
             return None

@@ -16,7 +16,6 @@ import torch
 
 from kvtier._integration import blocks
 from kvtier._integration.admission import slowest_tier
-from kvtier._integration.fetch_queue import ORDERED_THREADS
 from kvtier._integration.jobs import BlockIDs, LoadJob, SaveJob, Turn
 from kvtier._integration.link import NodeLink
 from kvtier._integration.loader import Load, Loader
@@ -130,7 +129,6 @@ class Transfers:
             self._on_loaded,
             device_kind="",
             in_place_tier=Tier.RAM,
-            waiting_threads=ORDERED_THREADS,
         )
         self._lookup_threads = start_pool(_LOOKUP_THREADS, "kvtier-lookup")
         self._starter = blocks.start_device_pool(1, "kvtier-start", pools.device)  # waits for slot indices
@@ -194,9 +192,7 @@ class Transfers:
 
         def start(hashes: list[bytes], ids: BlockIDs) -> None:
             self._loads[name] = result
-            job = LoadJob(
-                name, pages.first, hashes, ids, timeout, force=False, in_memory=False, keeps_prefix=False, turn=turn
-            )
+            job = LoadJob(name, pages.first, hashes, ids, timeout, in_memory=False, keeps_prefix=False, turn=turn)
             self._loader.submit(job, pages.ready)
 
         self._start("load", pages, start, result)

@@ -182,7 +182,7 @@ class Admitter:
         self._undecided.clear()
 
     def on_allocated(self, request: Request, loaded_tokens: int) -> LoadKey | None:
-        """Count the decision that vLLM has acted on. Returns the key of the load, if the node orders loads."""
+        """Count the decision that vLLM has acted on. Returns the key of the load, if there is one."""
         attempt = self.attempt(request)
         attempt.is_allocated = True
         if attempt.declined_blocks:
@@ -197,7 +197,7 @@ class Admitter:
 
         # A hit in memory gets a key too, because the node may evict its pages before the workers fetch them.
         with self._lock:
-            return self._key_locked(attempt, loaded_tokens) if self._client.orders_loads else None
+            return self._key_locked(attempt, loaded_tokens)
 
     def end(self, request: Request) -> None:
         """End a request's attempt, and free its place on the node in the background. Idempotent."""

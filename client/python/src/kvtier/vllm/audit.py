@@ -220,7 +220,6 @@ class Auditor:
             audit.hashes,
             blocks,
             timeout=_FETCH_TIMEOUT,
-            force=True,
             in_memory=False,
             keeps_prefix=False,
             sources=audit.sources,

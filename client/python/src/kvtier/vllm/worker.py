@@ -17,7 +17,6 @@ from vllm.distributed import parallel_state
 from kvtier._integration import blocks
 from kvtier._integration.compat import run_without_cache
 from kvtier._integration.cpu_copies import Cause
-from kvtier._integration.fetch_queue import ORDERED_THREADS
 from kvtier._integration.jobs import Shard
 from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
@@ -180,7 +179,6 @@ class Worker:
             self._finished_loads.put,
             device_kind="host" if self._device.type == "cpu" else self._device.type,
             in_place_tier=self._in_place_tier,
-            waiting_threads=ORDERED_THREADS,
         )
         described = {shard: self._shards[shard] for shard in self._described}
         self.comparer = Comparer(vllm_config, self._described, described, caches, self._loader, self._report_audit)

@@ -443,7 +443,7 @@ def test_ranks_load_with_one_key_and_a_distant_timeout(run: Run, fetch_timeout: 
         server.store(text(1, 20))
         server.resume(server.engine.submit(text(1, 20)))
         (job,) = server.jobs
-        return job.turn.key, job.turn.timeout
+        return job.turn.key, job.timeout
 
     assert run(scenario, ranks=2, fetch_timeout=fetch_timeout)[1] == timeout
 

@@ -263,35 +263,18 @@ def test_prefill_rate_is_that_of_the_whole_batch(rig: Rig, node: Node, overlap: 
 # Waiting.
 
 
-@pytest.mark.parametrize(
-    ("old_clients", "settings", "timeouts"),
-    [
-        ([], {}, [LOAD_TIMEOUT] * 2),
-        ([], {"fetch_timeout": 30}, [30, 30]),
-        ([2], {}, [LOAD_TIMEOUT, 10]),
-        ([0, 1, 2], {}, [10, 10]),
-        ([0, 1, 2], {"prefill_rate": 1}, [60, 60]),
-    ],
-)
-def test_timeout_depends_on_the_release_of_each_node(
-    rig: Rig,
-    node: Node,
-    monkeypatch: pytest.MonkeyPatch,
-    old_clients: list[int],
-    settings: dict[str, Any],
-    timeouts: list[float],
+@pytest.mark.parametrize(("settings", "timeout"), [({}, LOAD_TIMEOUT), ({"fetch_timeout": 30}, 30)])
+def test_every_rank_fetches_with_the_key_and_timeout_of_its_load(
+    rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any], timeout: float
 ) -> None:
     engine = start_with_hits(rig, node, settings=SETTINGS | settings, tensor_parallel_size=2)
-    for index in old_clients:
-        engine.clients[index]._connection().orders_loads = False
     monkeypatch.setattr("kvtier.vllm.scheduler._PREFETCH_WINDOW", 0)
     monkeypatch.setattr("kvtier._integration.loader.time", SimpleNamespace(monotonic=lambda: 0))
     fetches = record(monkeypatch, "fetch")
     assert engine.hits(engine.send(PROMPTS[0])) == [HIT]
 
-    assert [fetch["timeout"] for fetch in waiting(fetches)] == timeouts
-    for client, fetch in enumerate(waiting(fetches), 1):
-        assert fetch["force_load"] == bool(fetch["load"]) == (client not in old_clients)
+    assert [fetch["timeout"] for fetch in waiting(fetches)] == [timeout, timeout]
+    assert all(fetch["force_load"] and fetch["load"] for fetch in waiting(fetches))
 
 
 def test_refused_fetch_is_retried(rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

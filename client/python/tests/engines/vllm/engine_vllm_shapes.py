@@ -247,7 +247,7 @@ def test_model_hits_with_another_block_size(start: Start, model: Model) -> None:
 
 def test_pages_without_their_padding_are_wrong_and_never_shared(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(compat, "spread_kernel_blocks", lambda *_: 1)  # as in release 0.2
+        patch.setattr(compat, "spread_kernel_blocks", lambda *_: 1)  # pages then lack their padding
         old_default, old_large = start(SMALL_V4), start(SMALL_V4, block_size=512)
     with pytest.raises(WrongPageError):
         save_and_load(old_large, 512)

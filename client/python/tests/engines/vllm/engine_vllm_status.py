@@ -127,7 +127,7 @@ def test_evictions_are_not_blamed_on_the_client(rig: Rig, nodes: Nodes, model: s
 
 
 def test_savings_of_a_batch_are_only_tokens(rig: Rig, nodes: Nodes) -> None:
-    node = nodes(prefill_rate="1000")  # as in a configuration of 0.4
+    node = nodes()
     engine = rig.start(node, **LONG)
     hit(engine, text(1000, "long"))
     rate = engine.metric("prefill_tokens_per_second")
