@@ -117,7 +117,6 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		}
 
 		move := &kvtierv1.PlanStep{
-			Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
 			Session: "a/" + session,
 			From:    detail.Session.Owner,
 			To:      nodeID(t, adminClient, to),

@@ -74,7 +74,7 @@ func testStoreHidesItsContents(t *testing.T, s *testStore) {
 		if strings.Contains(content, string(page[:32])) || strings.Contains(content, "secret-model") {
 			t.Errorf("%s has plaintext", name)
 		}
-		if !strings.Contains(name, "-v1-") && !strings.Contains(content, `"format":1`) {
+		if !strings.Contains(name, "-v6-") && !strings.Contains(content, `"format":6`) {
 			t.Errorf("%s has no format version", name)
 		}
 	}
@@ -148,7 +148,7 @@ func testStoreRefusesForgedPurges(t *testing.T, s *testStore) {
 	n.purge(t, paging.Selector{Model: "other"}, admin.PurgeDone)
 	n.store(t, ns, hashes)
 
-	plain := []byte(`{"format":1,"generation":7}`)
+	plain := []byte(`{"format":6,"generation":7}`)
 	sum := blake3.Sum256(plain)
 	name := "purges/7-1-" + hex.EncodeToString(sum[:16])
 	genuine := readObject(t, s.raw, slices.Collect(maps.Keys(objectSizes(t, s.raw, "purges/")))[0])
@@ -216,7 +216,7 @@ func testStoreRespectsNewerFormats(t *testing.T, s *testStore) {
 	n.store(t, ns, blockHashes(0, 4))
 
 	// A newer pack takes up room, and only a purge deletes it.
-	prefix, _, _ := strings.Cut(s.packs(t)[0], "-v1-")
+	prefix, _, _ := strings.Cut(s.packs(t)[0], "-v6-")
 	newer := prefix + "-v99-anything"
 	putObject(t, s.raw, newer, make([]byte, budget*9/10))
 	testutil.Eventually(t, "the other pack is evicted", func() bool { return len(s.packs(t)) < 2 })

@@ -52,13 +52,8 @@ func TestStateIsPrivateUnderPublicDirectories(t *testing.T) {
 		t.Fatalf("other users can read %q", exposed)
 	}
 
-	packs := root + "/bucket/packs"
-	if err := errors.Join(os.MkdirAll(packs, 0o750), os.WriteFile(packs+"/old", []byte("pages"), 0o640)); err != nil {
-		t.Fatal(err)
-	}
-
-	// These modes are at least as open as those of release 0.4.
-	for _, dir := range []string{"/data", "/disk/index", "/bucket"} {
+	// A restore from a backup may leave such modes.
+	for _, dir := range []string{"/data", "/disk/index"} {
 		err := filepath.WalkDir(root+dir, func(path string, _ fs.DirEntry, err error) error {
 			return errors.Join(err, os.Chmod(path, 0o755))
 		})

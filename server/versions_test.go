@@ -6,14 +6,17 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/release"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
@@ -94,6 +97,26 @@ func TestFinalizedUpgradeCannotBeRolledBack(t *testing.T) {
 	}
 }
 
+// writeTree creates files below root, and returns a function that checks that nothing there has changed since.
+func writeTree(t *testing.T, root string, files map[string]string) (expectUnchanged func()) {
+	t.Helper()
+	for name, content := range files {
+		path := filepath.Join(root, name)
+		err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(content), 0o600))
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	before := readTree(t, root)
+	return func() {
+		t.Helper()
+		if after := readTree(t, root); !maps.Equal(before, after) {
+			t.Errorf("the files have changed from %q to %q", before, after)
+		}
+	}
+}
+
 func TestSkippedReleaseIsRefusedWithoutChanges(t *testing.T) {
 	t.Parallel()
 	const tooOld = release.Previous - 1
@@ -105,18 +128,68 @@ func TestSkippedReleaseIsRefusedWithoutChanges(t *testing.T) {
 	}
 	dir.Close()
 
-	readFiles := func() map[string]string {
-		files := map[string]string{}
-		for _, name := range must(filepath.Glob(filepath.Join(cfg.Dir, "*"))) {
-			content, _ := os.ReadFile(name) // only the name of a directory counts
-			files[name] = string(content)
-		}
-		return files
-	}
-	before := readFiles()
+	defer writeTree(t, cfg.Dir, nil)()
 	_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 	expectVersionError(t, err, tooOld)
-	if after := readFiles(); !errors.Is(err, paging.ErrIncompatible) || !maps.Equal(before, after) {
-		t.Errorf("got %v, and the files %v; want %v", err, after, before)
+	if !errors.Is(err, paging.ErrIncompatible) {
+		t.Errorf("got %v, want ErrIncompatible", err)
+	}
+}
+
+// beforeFirst is in each error about the data of a release that promised no compatibility. All that data has format 1.
+const beforeFirst = "was written by a release before 0.6"
+
+func TestDataDirectoryFromBeforeTheFirstReleaseIsRefused(t *testing.T) {
+	t.Parallel()
+	// A member that has never joined has no cluster version, so only its format shows its age.
+	for name, clusterVersion := range map[string]int{"running node": 5, "member that has never joined": 0} {
+		t.Run(name, func(t *testing.T) {
+			cfg := clusterConfig(t, "")
+			identity := map[string]any{
+				"format": 1, "node": strings.Repeat("ab", 16), "incarnation": 3, "cluster_version": clusterVersion,
+			}
+			err := errors.Join(os.MkdirAll(cfg.Dir, 0o700),
+				atomicfile.WriteJSON(filepath.Join(cfg.Dir, datadir.IdentityFile), identity))
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer writeTree(t, cfg.Dir, map[string]string{"directory/log/1.wal": "entries", "unknown.json": "{}"})()
+
+			_, err = server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+			text := fmt.Sprint(err)
+			isExplained := strings.Contains(text, beforeFirst) && strings.Contains(text, "empty it")
+			if !errors.Is(err, paging.ErrIncompatible) || !isExplained {
+				t.Errorf("got %v, want ErrIncompatible with the cause and the fix", err)
+			}
+		})
+	}
+}
+
+// The disk has another owner and an unreadable index, and either would make the node wipe a disk of its own format.
+func TestDiskAndBucketFromBeforeTheFirstReleaseAreLeftAlone(t *testing.T) {
+	t.Parallel()
+	disk, bucket := t.TempDir(), t.TempDir()
+	defer writeTree(t, disk, map[string]string{
+		"FORMAT": "kvtier-nvme 1\n", "LOCK": "", "OWNER": "another\n",
+		"index/CURRENT": "unreadable", "segments/0000000001.seg": "pages",
+	})()
+	defer writeTree(t, bucket, map[string]string{
+		"kvtier.json": `{"format":1}`, "epochs/1-node-a": `{"format":1}`, "packs/a/b/1-v1-c/d": "pages",
+	})()
+
+	cfg := servertest.Config(t)
+	cfg.Dir, cfg.NVMeDirs, cfg.NVMeBytes = t.TempDir(), []string{disk}, 64<<20
+	cfg.ObjectStore, cfg.ObjectStoreBytes, cfg.ObjectStoreEpoch = "file://"+bucket, 64<<20, 2
+	node := startNode(t, cfg)
+	for _, fix := range []string{"empty the directory " + disk, "choose a new prefix"} {
+		testutil.Eventually(t, "the advice to "+fix, func() bool {
+			problems := must(node.adminClient(t).Status(t.Context())).GetProblems()
+			return slices.ContainsFunc(problems, func(problem string) bool {
+				return strings.Contains(problem, beforeFirst) && strings.Contains(problem, fix)
+			})
+		})
+	}
+	if err := node.Stop(); err != nil {
+		t.Fatal(err)
 	}
 }

@@ -289,7 +289,7 @@ func (f *fetch) bytesAheadLocked(reads *readPlan) bytesBySource {
 		f.markShared(reads, &load.chain)
 	}
 
-	// A fetch without a load, such as that of an older client, takes turns with each rank.
+	// A fetch without a load, such as that of a direct client, takes turns with each rank.
 	for _, l := range f.h.scheduler.disks {
 		from := readSource{disk: l}
 		for _, q := range l.waiting {

@@ -54,7 +54,7 @@ func (w *windowNode) fork(shared int) {
 	w.fetchPrefixLen(hashes)
 }
 
-// saveEveryWindow writes as a connector of release 0.3 does.
+// saveEveryWindow writes as an adapter does that cannot tell where a request resumes.
 func (w *windowNode) saveEveryWindow(first, end int) {
 	for ; first < end; first += 2 {
 		w.save(first, first+2)

@@ -1,7 +1,7 @@
 ##@ Linters and generated files
 
-.PHONY: lint-go lint-python lint-cuda lint-workflows vulncheck docs-reference proto proto-python proto-check ptx \
-	ptx-check
+.PHONY: lint-go lint-python lint-cuda lint-workflows vulncheck docs-reference formats proto proto-python \
+	proto-check ptx ptx-check
 
 # Packages with architecture-specific or low-level code.
 PER_ARCH := ./gpu ./gpu/cuda ./gpu/gputest ./gpu/host/... ./paging/... ./tier/hbm ./tier/ram
@@ -31,6 +31,16 @@ vulncheck: $(TOOLS)/pip-audit/ready ## Look up known vulnerabilities of the bina
 
 docs-reference: ## Regenerate the CLI, configuration and metrics reference
 	$(GO) test ./cmd/kvtier -run TestReferenceDocs -update
+
+# Until the first release that promises compatibility, a format may change freely.
+formats: ## Record all frozen formats again; refused once a supported release exists
+	@$(IS_RELEASE_SUPPORTED); if $$is_supported; then \
+		echo 'released formats cannot change; see "Changing a format" in CONTRIBUTING.md'; exit 1; fi
+	packages=$$(git ls-files '*/testdata/formats.golden' | sed 's|\(.*\)/testdata/.*|./\1|') && \
+		rm -rf $$(git ls-files '*/testdata/formats.golden') \
+			server/cluster/directory/state/testdata/v6 tier/nvme/testdata/format6.zip && \
+		KVTIER_FREEZE=1 $(MAKE) -s test-go PKGS="$$(echo $$packages)" \
+			TESTFLAGS='-count=1 -run "^Test(Frozen|PlanFile|IdentityRoundTrip)"'
 
 # proto-check redirects PROTO_OUT to compare fresh output with the checked-in files.
 PROTO_OUT ?= .

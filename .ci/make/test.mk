@@ -102,13 +102,24 @@ RELEASED      ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)
 UPGRADE       := "$(CURDIR)"/bin/upgrade
 UPGRADE_BUILD := build -buildvcs=false -ldflags '-s -w'
 
+# Shell commands that set released_version, and set is_supported to whether the working tree promises compatibility
+# with that release.
+IS_RELEASE_SUPPORTED = \
+	git cat-file -e $(RELEASED) || { echo "this clone lacks the release; run git fetch origin $(RELEASED)"; exit 1; }; \
+	released_version=$$(git show $(RELEASED):internal/release/release.go | awk '$$1 == "Current" { print $$4 }'); \
+	first_version=$$(awk '$$1 == "First" { print $$4 }' internal/release/release.go); \
+	is_supported=false; if [ $$(($$released_version)) -ge $$(($$first_version)) ]; then is_supported=true; fi
+
+# While the recorded release is unsupported, bin/upgrade lacks it, and the tests use the working tree in its place.
 test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous release, roll it back, and finalize
-	@git cat-file -e $(RELEASED) || { echo "this clone lacks the release; run git fetch origin $(RELEASED)"; exit 1; }
 	rm -rf $(UPGRADE) && mkdir -p $(UPGRADE)/source
-	git archive $(RELEASED) | tar -x -C $(UPGRADE)/source
-	$(GO) -C $(UPGRADE)/source $(UPGRADE_BUILD) -o $(UPGRADE)/released ./cmd/kvtier
-	cd $(UPGRADE) && awk '$$1 == "Current" { printf "%s", $$4 }' source/internal/release/release.go >released-version
-	mv $(UPGRADE)/source/client/python/src $(UPGRADE)/python-released && rm -rf $(UPGRADE)/source
+	$(IS_RELEASE_SUPPORTED); if $$is_supported; then \
+		git archive $(RELEASED) | tar -x -C $(UPGRADE)/source && \
+		$(GO) -C $(UPGRADE)/source $(UPGRADE_BUILD) -o $(UPGRADE)/released ./cmd/kvtier && \
+		printf %s $$released_version >$(UPGRADE)/released-version && \
+		mv $(UPGRADE)/source/client/python/src $(UPGRADE)/python-released; \
+	else cp -r client/python/src $(UPGRADE)/python-released; fi
+	rm -rf $(UPGRADE)/source
 	cp -r client/python/src $(UPGRADE)/python-current
 	$(GO) $(UPGRADE_BUILD) -tags invariants -o $(UPGRADE)/current ./cmd/kvtier
 	$(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE)

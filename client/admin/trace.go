@@ -22,7 +22,7 @@ type TraceOptions struct {
 }
 
 // TraceRequest is one recorded request. Its JSON form is a line in the trace format published by
-// kvcache-ai/Mooncake, with more fields; see docs/guides/traces.md. A node of release 0.3 sets none after Tenant.
+// kvcache-ai/Mooncake, with more fields; see docs/guides/traces.md.
 type TraceRequest struct {
 	Timestamp   uint32   `json:"timestamp"` // ms since the start
 	InputTokens uint64   `json:"input_length"`
@@ -54,7 +54,7 @@ type TraceSummary struct {
 	DroppedCalls uint64 // requests that were not recorded because the recording was too slow
 	StopReason   string // "duration", "requests" or "distinct blocks"; empty after an error
 
-	// Coverage is nil if the connected node runs release 0.3, and so has recorded only itself.
+	// Coverage says how many nodes were recorded, and what was missed.
 	Coverage *kvtierv1.TraceCoverage
 	// Obstacles counts the recorded requests from which the cache's behavior cannot be predicted.
 	Obstacles map[kvtierv1.TraceObstacle]uint64

@@ -224,9 +224,6 @@ func (f *capacityFlags) loadTrace(changed func(flag string) bool, stderr io.Writ
 	if isRecording {
 		return f.useRecording(changed)
 	}
-	if trace.Requests[0].IsFromOneNode {
-		f.cfg.Warnings = append(f.cfg.Warnings, capacity.OldRecordingWarning)
-	}
 	return nil
 }
 

@@ -54,7 +54,6 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 		RemainingSessions: 1,
 		Steps: []*kvtierv1.PlanStep{
 			{
-				Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
 				Session:   "blue/chat-42",
 				Epoch:     3,
 				From:      node7,
@@ -65,7 +64,6 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 				DoneBytes: 1 << 20,
 			},
 			{
-				Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
 				Session: "blue/chat-43",
 				Epoch:   1,
 				From:    node7,
@@ -81,15 +79,6 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 	if kind == kvtierv1.PlanKind_PLAN_KIND_DRAIN {
 		record.Node = node7
 		status.NodeName = "gpu-7"
-		record.Steps = append(record.Steps, &kvtierv1.PlanStep{
-			Kind:      kvtierv1.StepKind_STEP_KIND_COPY,
-			From:      node7,
-			To:        node8,
-			Hot:       true,
-			Bytes:     4096,
-			State:     kvtierv1.StepState_STEP_STATE_DONE,
-			DoneBytes: 4096,
-		})
 	}
 
 	if state == kvtierv1.PlanState_PLAN_STATE_DONE {
@@ -100,14 +89,13 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 	return status
 }
 
-// cannedProposal returns a proposal with a migration, a drop and a session that could not be
+// cannedProposal returns a proposal with a migration and a session that could not be
 // placed.
 func cannedProposal() *kvtierv1.PlanProposal {
 	return &kvtierv1.PlanProposal{
 		Steps: []*kvtierv1.PlannedStep{
 			{
 				Step: &kvtierv1.PlanStep{
-					Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
 					Session:   "blue/chat-42",
 					Epoch:     3,
 					From:      node7,
@@ -118,14 +106,6 @@ func cannedProposal() *kvtierv1.PlanProposal {
 				HbmBytes:  1,
 				RamBytes:  2,
 				NvmeBytes: 3,
-			},
-			{
-				Step: &kvtierv1.PlanStep{
-					Kind:      kvtierv1.StepKind_STEP_KIND_DROP,
-					From:      node7,
-					Bytes:     9,
-					Rationale: "they are cold",
-				},
 			},
 		},
 		Unplaced: []*kvtierv1.UnplacedData{

@@ -13,7 +13,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 )
 
-const snapshotFixture = "../../server/cluster/directory/state/testdata/v1/snapshot"
+const snapshotFixture = "../../server/cluster/directory/state/testdata/v6/snapshot"
 
 const (
 	exitOK     = cli.ExitOK

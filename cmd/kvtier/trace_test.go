@@ -73,8 +73,8 @@ func TestCapacityChecksItsInputs(t *testing.T) {
 // The capacity command takes what it can from a recording, says what that lacks, and refuses what it cannot predict.
 func TestCapacityOnRecordings(t *testing.T) {
 	t.Chdir(t.TempDir())
-	const old = `"input_length": 32, "hash_ids": [0, 1], "block_tokens": 16, "tenant": 0`
-	const dense = old + `, "nodes": 3, "span": 1, "span_bytes": 16384`
+	const plain = `"input_length": 32, "hash_ids": [0, 1], "block_tokens": 16, "tenant": 0`
+	const dense = plain + `, "nodes": 3, "span": 1, "span_bytes": 16384`
 	const recurrent = dense + `, "state_bytes": 1048576`
 	const otherModel = `"input_length": 64, "hash_ids": [2], "block_tokens": 64, "span": 1, "span_bytes": 8192`
 
@@ -95,8 +95,7 @@ func TestCapacityOnRecordings(t *testing.T) {
 		{[]string{dense + `, "missed_nodes": 1`}, "", exitOK, "warning: the recording has missed 1 node", ""},
 		{[]string{dense + `, "obstacle": 1`}, "", exitOK, "warning: the recording lacks the start of 1 request", ""},
 		{[]string{dense + `, "found_tokens": 16`}, "", exitOK, "warning: many conversations began before", ""},
-		{[]string{old}, "", exitOK, "warning: kvtier 0.3 has recorded this trace", ""},
-		{[]string{old, dense}, "", exitUsage, "only some of its lines have sizes", ""},
+		{[]string{plain, dense}, "", exitUsage, "only some of its lines have sizes", ""},
 		{[]string{recurrent}, "", exitOK, "and 1 MiB per state", ""},
 		{[]string{recurrent}, "--bytes-per-token 1KiB", exitUsage, "omit --bytes-per-token", ""},
 		{[]string{recurrent + `, "obstacle": 2`}, "", exitUsage, "cannot predict where an engine saves", ""},

@@ -12,11 +12,6 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// OldRecordingWarning belongs in the Warnings for a recording by release 0.3.
-const OldRecordingWarning = "kvtier 0.3 has recorded this trace, so it has only one node's calls, no sizes, and not " +
-	"what the engines had in their own caches; it understates a cluster's reuse, and is wrong for a model with " +
-	"sliding windows or recurrent layers, so record it again"
-
 // UseRecording prepares c.Requests, which "kvtier trace record" has written, and adds a warning for all that they
 // lack. With replacesSize, BytesPerToken takes the place of the recorded size. It fails if a prediction from the
 // recording could be far off.
@@ -46,7 +41,7 @@ func (c *Config) UseRecording(replacesSize bool) error {
 	}
 	warn(missedNodes, "node", "the recording has missed %s for some or all of the time")
 	warn(int(missedRequests), "request", "the recording has missed %s")
-	warn(withoutStart, "request", "the recording lacks the start of %s, because an engine's package is older than 0.4")
+	warn(withoutStart, "request", "the recording lacks the start of %s, which an engine had in its own cache")
 
 	c.Requests = sim.FromRecording(c.Requests)
 	if c.isShortForWarmCaches() {
@@ -94,7 +89,7 @@ func checkRecorded(rec *sim.Recording) error {
 		return nil
 	case kvtierv1.TraceObstacle_TRACE_OBSTACLE_UNKNOWN_SAVES:
 		return errors.New("cannot predict where an engine saves its sliding windows or recurrent states; that is " +
-			"known only for vLLM's connector since 0.4, with full attention beside one of the two, and no draft " +
+			"known only for vLLM's connector, with full attention beside one of the two, and no draft " +
 			"with windows" + selectAdvice)
 	case kvtierv1.TraceObstacle_TRACE_OBSTACLE_PIECES:
 		return errors.New("SGLang's storage backend shows neither whole prompts nor a model's whole size; " +

@@ -53,7 +53,7 @@ func fileKinds() []fileKind {
 		{glob: "data/directory/log/end", wantsRebuild: true},
 		{glob: "data/directory/snapshots/*/meta.json", wantsRebuild: true},
 		{glob: "data/directory/snapshots/*/state.bin", wantsRebuild: true},
-		{glob: "data/nvme/FORMAT", remedy: "remove the contents of ", clearDir: "data/nvme"},
+		{glob: "data/nvme/FORMAT", remedy: "empty the directory ", clearDir: "data/nvme"},
 		{glob: "data/nvme/OWNER"},
 		{glob: "data/nvme/LOCK", isEmpty: true},
 		{glob: "data/nvme/segments/*.seg"},

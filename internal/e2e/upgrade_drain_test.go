@@ -16,20 +16,20 @@ import (
 // Under a leader of each release, a full, busy node of each release is drained. Each drain succeeds, and the
 // cluster keeps its sessions and its blocks of a high priority.
 func TestUpgradeWithDrainsInAMixedCluster(t *testing.T) {
-	released := releasedBuild(t)
-	b := startBusyCluster(t, 15, released.program)
+	olderBuild, newerBuild := upgradeBuilds(t)
+	b := startBusyCluster(t, 15, olderBuild.program)
 	leader := b.awaitHealthy()
 	older, newer := nextNode(leader, 1), nextNode(leader, 2)
 
-	b.restartWith(newer, currentBuild)
-	b.drainUnder(released, older)
-	b.drainUnder(released, newer)
+	b.restartWith(newer, newerBuild)
+	b.drainUnder(olderBuild, older)
+	b.drainUnder(olderBuild, newer)
 
-	// Only nodes of the current release can succeed the leader.
-	b.restartWith(older, currentBuild)
-	b.restartWith(leader, released)
-	b.drainUnder(currentBuild, leader)
-	b.drainUnder(currentBuild, 3-leader-b.awaitHealthy()) // the third node
+	// Only nodes of the newer release can succeed the leader.
+	b.restartWith(older, newerBuild)
+	b.restartWith(leader, olderBuild)
+	b.drainUnder(newerBuild, leader)
+	b.drainUnder(newerBuild, 3-leader-b.awaitHealthy()) // the third node
 	b.finish()
 }
 

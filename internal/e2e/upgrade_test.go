@@ -42,17 +42,28 @@ var (
 	nextBuild = build{filepath.Join(upgradeDir, "next"), release.Current + 1}
 )
 
-// releasedBuild returns the build of internal/release/released-commit.
-func releasedBuild(t *testing.T) build {
-	text, err := os.ReadFile(filepath.Join(upgradeDir, "released-version"))
-	if err != nil {
-		t.Fatalf("%v; run make test-upgrade", err)
+// upgradeBuilds returns two builds of adjacent releases. The older one is that of internal/release/released-commit,
+// or the working tree's while that release is unsupported.
+func upgradeBuilds(t *testing.T) (older, newer build) {
+	if upgradeDir == "" {
+		t.Fatal("KVTIER_UPGRADE is not set; run make test-upgrade")
 	}
+	text, err := os.ReadFile(filepath.Join(upgradeDir, "released-version"))
+	if errors.Is(err, fs.ErrNotExist) {
+		return currentBuild, nextBuild
+	} else if err != nil {
+		t.Fatal(err)
+	}
+
 	version, err := strconv.ParseUint(string(text), 0, 16)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return build{filepath.Join(upgradeDir, "released"), release.Version(version)}
+	released := build{filepath.Join(upgradeDir, "released"), release.Version(version)}
+	if released.version == currentBuild.version {
+		return released, nextBuild
+	}
+	return released, currentBuild
 }
 
 // upgradeCluster is a loaded cluster with disks, sessions and a bucket.
@@ -258,11 +269,8 @@ func (u *upgradeCluster) tooNew() string {
 
 func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	t.Parallel()
-	released, newer := releasedBuild(t), currentBuild
-	if released.version == newer.version {
-		newer = nextBuild
-	}
-	u := startUpgradeCluster(t, 10, released, newer, t.TempDir())
+	older, newer := upgradeBuilds(t)
+	u := startUpgradeCluster(t, 10, older, newer, t.TempDir())
 	u.startPythonClients()
 	u.must(u.awaitPythonClients())
 	for _, to := range []build{u.newer, u.older, u.newer} {
@@ -327,8 +335,9 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 
 // The runbook's loop for nodes without disks keeps the sessions in both directions, whichever releases lead and drain.
 func TestUpgradeOfFullNodesWithoutDisks(t *testing.T) {
-	b := startBusyCluster(t, 14, releasedBuild(t).program)
-	for _, to := range []build{currentBuild, releasedBuild(t), currentBuild} {
+	older, newer := upgradeBuilds(t)
+	b := startBusyCluster(t, 14, older.program)
+	for _, to := range []build{newer, older, newer} {
 		b.runLoop(to.program)
 	}
 	b.expectCLIOn(0, cliSucceeds, "", "cluster", "finalize")

@@ -17,24 +17,15 @@ import (
 // byte the minor number.
 type Version uint16
 
-// The versions. Raise Previous and Current with the first change after a release, and in the Python client too.
+// The versions. With the first change of a format after a release, set Previous to that release and raise Current,
+// in the Python client too.
 const (
-	First    Version = 0x0001
-	Previous Version = 0x0004 // the oldest at which this build can run
-	Current  Version = 0x0005
+	First    Version = 0x0006 // the first release that promises compatibility; earlier ones are refused
+	Previous Version = 0x0006 // the oldest at which this build can run
+	Current  Version = 0x0006
 )
 
-// DrainByOffers is the version from which the record of a drain lists the blocks that it has left behind.
-const DrainByOffers Version = 0x0003
-
-// BindingStops is the version from which the directory acts on a node's announced stop: it lets no session migrate
-// to that node, and records when the node wants to be removed.
-const BindingStops Version = 0x0004
-
-// DirectoryOnlyNodes is the version from which a node may announce that it has no RAM for pages.
-const DirectoryOnlyNodes Version = 0x0004
-
-// String returns the number of the release, such as "0.1".
+// String returns the number of the release, such as "0.6".
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v>>8, v&0xff) }
 
 // Skips reports whether the numbers show that there is a release between earlier and v.
@@ -82,12 +73,19 @@ func (r Range) Check(what string, v Version) error {
 	return nil
 }
 
-// CheckReadable is like Check for stored data, which may have been written at any earlier version.
-func CheckReadable(what string, v Version) error { return Range{First, Current}.Check(what, v) }
+// CheckReadable is like Check for stored data, which may have been written at any version since First. For data
+// from before First, which no release can convert, the error gives remedy as the fix.
+func CheckReadable(what string, v Version, remedy string) error {
+	if v < First {
+		return fmt.Errorf("%s was written by a release before %v, which kvtier %v cannot read; %s: %w",
+			what, First, Current, remedy, paging.ErrIncompatible)
+	}
+	return Range{First, Current}.Check(what, v)
+}
 
 const userAgentPrefix = "kvtier/"
 
-// UserAgent returns the start of a client's gRPC user agent, such as "kvtier/0.1-0.2".
+// UserAgent returns the start of a client's gRPC user agent, such as "kvtier/0.6-0.7".
 func (r Range) UserAgent() string { return fmt.Sprintf("%s%v-%v", userAgentPrefix, r.Oldest, r.Newest) }
 
 // ParseUserAgent is the inverse of Range.UserAgent. It ignores what gRPC appends.

@@ -33,9 +33,7 @@ var errorMappings = []errorMapping{
 	{paging.ErrExpired, kvtierv1.ErrorCode_ERROR_CODE_EXPIRED, codes.DeadlineExceeded},
 	{paging.ErrUnknownNamespace, kvtierv1.ErrorCode_ERROR_CODE_UNKNOWN_NAMESPACE, codes.FailedPrecondition},
 	{paging.ErrBadLayout, kvtierv1.ErrorCode_ERROR_CODE_BAD_LAYOUT, codes.InvalidArgument},
-	// Release 0.3 knows a refusal by this code. It is decoded as the row above, and package cluster
-	// restores the refusal for the calls that can meet one.
-	{paging.ErrRefused, kvtierv1.ErrorCode_ERROR_CODE_BAD_LAYOUT, codes.InvalidArgument},
+	{paging.ErrRefused, kvtierv1.ErrorCode_ERROR_CODE_REFUSED, codes.FailedPrecondition},
 	{paging.ErrInvalid, kvtierv1.ErrorCode_ERROR_CODE_INVALID, codes.InvalidArgument},
 	{paging.ErrUnknownAttachment, kvtierv1.ErrorCode_ERROR_CODE_UNKNOWN_ATTACHMENT, codes.FailedPrecondition},
 	{paging.ErrDenied, kvtierv1.ErrorCode_ERROR_CODE_DENIED, codes.PermissionDenied},

@@ -26,9 +26,6 @@ func TestRoundTripKeepsSentinelTextAndRetry(t *testing.T) {
 		if errors.Is(want, context.DeadlineExceeded) {
 			want = paging.ErrExpired // one code for both
 		}
-		if errors.Is(want, paging.ErrRefused) {
-			want = paging.ErrBadLayout // likewise
-		}
 		if !errors.Is(got, want) {
 			t.Errorf("%v: came back as %v, which is not %v", err, got, want)
 		}

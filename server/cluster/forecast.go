@@ -73,7 +73,7 @@ func (n *Node) Forecast(
 	return forecast
 }
 
-// askForWait returns a peer's forecast for its disks. It is 0 if the peer does not answer or runs release 0.4.
+// askForWait returns a peer's forecast for its disks. It is 0 if the peer does not answer.
 func (n *Node) askForWait(
 	ctx context.Context,
 	peer ids.NodeID,

@@ -19,19 +19,15 @@ func TestFrozenFormats(t *testing.T) {
 	id := ids.NodeID{1}
 	m := &linkMonitor{timeout: time.Minute, links: map[ids.NodeID]*link{id: {Link: topology.Link{Failures: 2}}}}
 	m.clock = func() time.Time { return time.UnixMilli(1_700_000_000_000) }
-	for name, wantsClock := range map[string]byte{"probe reply": 0, "probe reply with a clock": 1} {
-		prober, listener := net.Pipe()
-		go func() {
-			defer listener.Close()
-			m.answerProbe(&peer.Conn{Conn: listener, Node: id})
-		}()
+	prober, listener := net.Pipe()
+	go func() {
+		defer listener.Close()
+		m.answerProbe(&peer.Conn{Conn: listener, Node: id})
+	}()
 
-		request := make([]byte, linkProbeBytes)
-		request[wantsClockByte] = wantsClock
-		_, err := prober.Write(request)
-		frozen.NoError(t, err)
-		reply, err := io.ReadAll(prober)
-		frozen.NoError(t, err)
-		frozen.Bytes(t, name, reply)
-	}
+	_, err := prober.Write(make([]byte, linkProbeBytes))
+	frozen.NoError(t, err)
+	reply, err := io.ReadAll(prober)
+	frozen.NoError(t, err)
+	frozen.Bytes(t, "probe reply", reply)
 }

@@ -20,8 +20,6 @@ import (
 const (
 	// linkProbeBytes is far above any MTU, so that a path that loses large packets fails the probe.
 	linkProbeBytes = 64 << 10
-	// wantsClockByte is set in a probe to ask for the peer's clock in the eight bytes before it.
-	wantsClockByte = 9
 
 	linkProbeInterval = 5 * time.Second
 	linkRetryInterval = time.Second // for a link that is failing
@@ -153,7 +151,7 @@ func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[t
 // probeReply is what a successful probe learns about the peer.
 type probeReply struct {
 	failures    int            // of its own probes of this node
-	clockOffset *time.Duration // nil if the reply has no time
+	clockOffset *time.Duration // how far its clock is ahead; nil if the probe has failed
 }
 
 // probe tests the link to a peer.
@@ -171,7 +169,6 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (reply probeRepl
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
 
 	payload := make([]byte, linkProbeBytes)
-	payload[wantsClockByte] = 1
 	if _, err = conn.Write(payload); err == nil {
 		_, err = io.ReadFull(conn, payload)
 	}
@@ -180,9 +177,8 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (reply probeRepl
 	}
 
 	reply.failures = int(payload[0])
-	if millis := int64(binary.LittleEndian.Uint64(payload[1:])); millis != 0 {
-		reply.clockOffset = new(time.UnixMilli(millis).Sub(m.clock()))
-	}
+	peerTime := time.UnixMilli(int64(binary.LittleEndian.Uint64(payload[1:])))
+	reply.clockOffset = new(peerTime.Sub(m.clock()))
 	return reply, nil
 }
 
@@ -208,9 +204,7 @@ func (m *linkMonitor) answerProbe(conn *peer.Conn) {
 		payload[0] = byte(min(l.Failures, math.MaxUint8))
 	}
 	m.mu.Unlock()
-	if payload[wantsClockByte] != 0 {
-		binary.LittleEndian.PutUint64(payload[1:], uint64(m.clock().UnixMilli()))
-	}
+	binary.LittleEndian.PutUint64(payload[1:], uint64(m.clock().UnixMilli()))
 	_, _ = conn.Write(payload) // the prober notices a failure
 }
 

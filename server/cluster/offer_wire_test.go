@@ -20,8 +20,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// These tests pin the offers and answers of release 0.3, whose code passes them too. To change an expectation is to
-// change a format; see CONTRIBUTING.md.
+// These tests pin the offers and their answers. To change an expectation is to change a format; see CONTRIBUTING.md.
 
 // offerRecorder records the offers that a node receives.
 type offerRecorder struct {
@@ -120,19 +119,21 @@ func TestOffersOnTheWire(t *testing.T) {
 		lastBlock int
 		hasParent bool
 	}{
-		"save":                    {send: saveAs(0), want: `parts: 3 blocks {}`, lastBlock: 1},
-		"save by another TP rank": {send: saveAs(1), want: `parts: 3 blocks {idle_ms: 2592000000}`, lastBlock: 1},
+		"save": {send: saveAs(0), want: `kind: OFFER_KIND_SAVE parts: 3 blocks {}`, lastBlock: 1},
+		"save by another TP rank": {
+			send: saveAs(1), want: `kind: OFFER_KIND_SAVE other_rank: true parts: 3 blocks {}`, lastBlock: 1,
+		},
 		"duplicate": {
 			send: func(p offerPair) {
 				p.to.Write(chain(0, 0, 220), 0, clustertest.Page)
 				fillUp(p)
 			},
-			want:      `parts: 1 horizon_ms: 6000 blocks {position: 219 idle_ms: 6000}`,
+			want:      `kind: OFFER_KIND_DUPLICATE parts: 1 horizon_ms: 6000 blocks {position: 219 idle_ms: 6000}`,
 			lastBlock: 219, hasParent: true,
 		},
 		"spill": {
 			send:      fillUp,
-			want:      `parts: 1 horizon_ms: 6000 spill: true blocks {position: 219 idle_ms: 6000}`,
+			want:      `kind: OFFER_KIND_SPILL parts: 1 horizon_ms: 6000 blocks {position: 219 idle_ms: 6000}`,
 			lastBlock: 219, hasParent: true,
 		},
 		"drain": {
@@ -145,7 +146,7 @@ func TestOffersOnTheWire(t *testing.T) {
 				time.Sleep(3 * time.Second)
 				p.noError(p.drain(p.Namespace, prompt))
 			},
-			want: `parts: 1 horizon_ms: 1000 spill: true drain: true max_age_seconds: 3600 ram_only: true
+			want: `kind: OFFER_KIND_DRAIN parts: 1 horizon_ms: 1000 max_age_seconds: 3600 ram_only: true
 				blocks {position: 1 idle_ms: 3000 hits: 1 settings {priority: 7}}`,
 			lastBlock: 1, hasParent: true,
 		},
@@ -246,6 +247,9 @@ func TestAnswersOnTheWire(t *testing.T) {
 			{"free room", func(*request) {}, answers{confirmed, spilled, drained}},
 			{"stricter maximum age", func(r *request) { r.MaxAgeSeconds = 60 }, answers{confirmed, spilled, refused}},
 			{"RAM-only sender", func(r *request) { r.RamOnly = true }, answers{confirmed, spilled, refused}},
+			{"no kind", func(r *request) { r.Kind = 0 }, invalid},
+			{"unknown kind", func(r *request) { r.Kind = 99 }, invalid},
+			{"pass without a prefix", func(r *request) { r.Kind = kvtierv1.OfferKind_OFFER_KIND_PASS }, invalid},
 			{"no blocks", func(r *request) { r.Blocks = nil }, invalid},
 			{"no parts", func(r *request) { r.Parts = nil }, invalid},
 			{"unknown part", func(r *request) { r.Parts = []uint64{2} }, invalid},
@@ -256,7 +260,7 @@ func TestAnswersOnTheWire(t *testing.T) {
 			},
 			{
 				"oversized pages", func(r *request) { r.Namespace = paging.EncodeNamespace(p.oversizedNamespace()) },
-				always("InvalidArgument ERROR_CODE_BAD_LAYOUT"),
+				always("FailedPrecondition ERROR_CODE_REFUSED"),
 			},
 			{
 				"the tenant is checked first, and only for a spill",
@@ -281,22 +285,21 @@ func TestAnswersOnTheWire(t *testing.T) {
 				answers{refused, refused, "Unavailable ERROR_CODE_UNAVAILABLE"},
 			},
 		} {
-			for req, want := range map[*request]string{
-				{}:                         test.want.withoutPages, // a save
-				{HorizonMs: 1000}:          test.want.withoutPages, // a duplicate
-				{Spill: true}:              test.want.spill,
-				{Spill: true, Drain: true}: test.want.drain,
+			for kind, want := range map[kvtierv1.OfferKind]string{
+				kvtierv1.OfferKind_OFFER_KIND_SAVE:      test.want.withoutPages,
+				kvtierv1.OfferKind_OFFER_KIND_DUPLICATE: test.want.withoutPages,
+				kvtierv1.OfferKind_OFFER_KIND_SPILL:     test.want.spill,
+				kvtierv1.OfferKind_OFFER_KIND_DRAIN:     test.want.drain,
 			} {
-				kind := req.String()
-				if got := ask(req, test.change); got != want {
-					t.Errorf("%s, {%s}: got %q, want %q", test.name, kind, got, want)
+				if got := ask(&request{Kind: kind}, test.change); got != want {
+					t.Errorf("%s, %v: got %q, want %q", test.name, kind, got, want)
 				}
 			}
 		}
 	})
 }
 
-// A draining node of 0.3 lets a session leave without its pages only after this code.
+// A draining node lets a session leave without its pages only after this code.
 func TestRefusedNamespaceOnTheWire(t *testing.T) {
 	t.Parallel()
 	withOfferPair(t, func(t *testing.T, p offerPair) {
@@ -307,8 +310,8 @@ func TestRefusedNamespaceOnTheWire(t *testing.T) {
 			Namespace: ns, BlockHashes: paging.PackHashes(chain(0, 0, 1)), Positions: []uint32{0},
 		})
 		for _, err := range []error{queryErr, pullErr} {
-			if err == nil || wireCodes(err) != "InvalidArgument ERROR_CODE_BAD_LAYOUT" {
-				t.Errorf("got %v, want the code of a bad layout", err)
+			if err == nil || wireCodes(err) != "FailedPrecondition ERROR_CODE_REFUSED" {
+				t.Errorf("got %v, want the code of a refusal", err)
 			}
 		}
 	})

@@ -26,10 +26,13 @@ func (s peerService) OfferBlocks(
 	if h == nil {
 		return nil, errStarting
 	}
+	kind, err := decodeOfferKind(req.GetKind())
+	if err != nil {
+		return nil, err
+	}
 
 	// A node that is leaving cannot keep a promise. A drain gets an error, because it would take a
 	// refusal as final, and might succeed although no peer was there to take its blocks.
-	kind := decodeOfferKind(req)
 	if !n.isInPool() {
 		if kind == tier.OfferDrain {
 			return nil, fmt.Errorf("node %s is not in service: %w", n.cfg.Name, paging.ErrUnavailable)
@@ -53,7 +56,7 @@ func (s peerService) OfferBlocks(
 			ns.Tenant, n.cfg.Name, paging.ErrDenied)
 	}
 	if _, err := h.RegisterNamespace(ns); err != nil {
-		return nil, err
+		return nil, refuseBadLayout(err)
 	}
 	o, err := decodeOffer(kind, ns, req)
 	if err != nil {

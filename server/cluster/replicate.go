@@ -73,7 +73,7 @@ func (n *Node) queryMissing(
 
 		resp, err := n.Peer(node).GetMissingParts(ctx, req)
 		if err != nil {
-			return fmt.Errorf("query missing blocks on node %s: %w", node.Short(), decodeRefusal(err))
+			return fmt.Errorf("query missing blocks on node %s: %w", node.Short(), err)
 		}
 		sets, err := paging.DecodePartSets(resp.GetParts(), len(chunk))
 		if err != nil {

@@ -57,7 +57,7 @@ func (tc *testCluster) useGemmaLayout(blockTokens int) {
 type connectorModel struct {
 	node             *testNode
 	blockTokens      int
-	savesEveryWindow bool // as the connector of release 0.3 does
+	savesEveryWindow bool // as an adapter does that cannot tell where a request resumes
 	savedPages       int
 }
 

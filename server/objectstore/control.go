@@ -28,11 +28,11 @@ import (
 
 const (
 	markerName = "kvtier.json"
-	marker     = `{"description":"KV cache of kvtier; see its docs/reference/formats.md","format":1}` + "\n"
+	marker     = `{"description":"KV cache of kvtier; see its docs/reference/formats.md","format":6}` + "\n"
 
 	epochsDir   = "epochs/"
 	epochFormat = epochsDir + "%d-%s" // epoch, owner
-	epochRecord = `{"format":1}` + "\n"
+	epochRecord = `{"format":6}` + "\n"
 	purgesDir   = "purges/"
 	purgeFormat = purgesDir + "%d-%d-%x" // generation, epoch, hash of the content
 
@@ -157,10 +157,10 @@ func checkMarker(ctx context.Context, b bucket.Bucket, wasUsed bool) (isMarked b
 	}
 
 	switch _, err := parseEnvelope(content); {
-	case errors.Is(err, errNewerFormat):
+	case errors.Is(err, paging.ErrIncompatible):
 		return false, fmt.Errorf("cannot open %s, so %w: %w", markerName, errNotWriter, err)
 	case err != nil:
-		return false, fmt.Errorf("%s is damaged or has another format, so %w; choose an empty prefix",
+		return false, fmt.Errorf("%s is damaged, so %w; choose an empty prefix",
 			markerName, errNotWriter)
 	}
 	return true, nil

@@ -46,7 +46,7 @@ func checkFrozenPack(t *testing.T, n uploadNode, kind string, keys keyring) {
 		packID: packID{
 			scope: scope{tenant: labelOf("t"), model: labelOf("m"), namespace: c.ns},
 			epoch: 2, anchor: ids.BlockKey{3, 15: 4}, run: runs.Members{{5}}, previous: ids.BlockKey{6, 15: 7},
-			position: 32, parts: paging.PartsOf(0), key: keys.active, salt: frozen.ID(8),
+			position: 32, parts: paging.PartsOf(0), key: keys.active, salt: salt{1, 23: 2},
 		},
 		layout: &paging.Layout{Parts: []paging.Part{{PageBytes: pageBytes, BlocksPerPage: 1}}},
 		hashes: c.hashes,
@@ -69,7 +69,7 @@ func checkFrozenPack(t *testing.T, n uploadNode, kind string, keys keyring) {
 	frozen.Text(t, kind+" offsets", fmt.Sprint(offsets[0][:2], offsets[1][:2], size))
 	frozen.Text(t, "tag", fmt.Sprintf("%x", d.tag(c.hashes[1], 1, 2, 3)))
 	aged := d.packID
-	aged.age, aged.salt = packAge{1_800_000_000, 3600}, salt{1, 23: 2}
+	aged.age = packAge{1_800_000_000, 3600}
 	for what, id := range map[string]packID{" pack name": d.packID, " aged pack name": aged} {
 		d.packID = id
 		frozen.Text(t, kind+what, d.name())

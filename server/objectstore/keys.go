@@ -118,10 +118,13 @@ type envelope struct {
 // parseEnvelope checks the format version of a record.
 func parseEnvelope(stored []byte) (e envelope, _ error) {
 	// Unmarshal sets Format even if another field has changed its type.
-	switch err := json.Unmarshal(stored, &e); {
-	case e.Format > uint64(release.Current):
-		version := release.Version(min(e.Format, math.MaxUint16))
-		return e, fmt.Errorf("%w: %w", errNewerFormat, release.CheckReadable("the object", version))
+	err := json.Unmarshal(stored, &e)
+	version := release.Version(min(e.Format, math.MaxUint16))
+	switch {
+	case version > release.Current:
+		return e, fmt.Errorf("%w: %w", errNewerFormat, release.Supported().Check("the object", version))
+	case version != 0 && version < release.First:
+		return e, release.CheckReadable("the object", version, "nothing in the prefix was modified; choose a new prefix")
 	case err != nil || e.Format != formatVersion || (e.Key != 0 && len(e.Salt) != len(salt{})):
 		return e, errDamaged
 	}
@@ -179,7 +182,7 @@ func unlock(ctx context.Context, b bucket.Bucket, secrets [][]byte) (keyring, er
 	if err != nil {
 		return keys, err
 	}
-	if _, keys.active, err = keys.openRecord(markerName, stored); errors.Is(err, errNewerFormat) {
+	if _, keys.active, err = keys.openRecord(markerName, stored); errors.Is(err, paging.ErrIncompatible) {
 		return keys, fmt.Errorf("cannot open %s in the prefix, so %w: %w", markerName, errNotWriter, err)
 	} else if err != nil {
 		return keys, fmt.Errorf("cannot open %s: %w, so %w; correct object-store-key, or choose an empty prefix",

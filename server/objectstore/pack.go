@@ -17,7 +17,6 @@ import (
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/runs"
-	"github.com/kvtier/kvtier/server/node/aliases"
 )
 
 // This file defines the names and contents of packs; see docs/reference/formats.md.
@@ -30,9 +29,8 @@ const (
 
 	descriptionBytes = 2*len(ids.BlockKey{}) + runs.MembersBytes + 4 + 8*paging.MaxPartWords + 4 + len(salt{})
 
-	// A pack with an age has a later format, in which the age replaces the end of the salt. That is zero.
-	agedFormatVersion = uint64(0x0002)
-	ageBytes          = 8
+	// The age replaces the end of the salt, which is zero, because a longer name would not fit a path element.
+	ageBytes = 8
 
 	// directoryChars of the encoded description name a directory, and the rest the object. Each path element
 	// then stays within 255 bytes, even with the suffix of an unfinished upload.
@@ -58,17 +56,13 @@ type scope struct {
 }
 
 func scopeOf(id paging.NamespaceID, ns *paging.Namespace, generation uint64) scope {
-	model := labelOf(ns.Layout.Model)
-	if aliases.IsAtSharedPath(ns.Layout.Model) {
-		model = model.marked()
-	}
-	return scope{labelOf(ns.Tenant), model, id, generation}
+	return scope{labelOf(ns.Tenant), modelLabelOf(ns.Layout.Model), id, generation}
 }
 
 // isSelectedBy is the equivalent of paging.Selector.Matches.
 func (s *scope) isSelectedBy(selector paging.Selector) bool {
 	return (selector.Tenant == "" || labelOf(selector.Tenant) == s.tenant) &&
-		(selector.Model == "" || s.model.standsFor(selector.Model)) &&
+		(selector.Model == "" || modelLabelOf(selector.Model) == s.model) &&
 		(selector.Namespace == paging.NamespaceID{} || selector.Namespace == s.namespace)
 }
 
@@ -109,15 +103,11 @@ func (p *packID) name() string {
 		b = binary.LittleEndian.AppendUint64(b, p.parts.Word(i))
 	}
 	b = binary.LittleEndian.AppendUint32(b, uint32(p.key))
-	b = append(b, p.salt[:]...)
-	version := formatVersion
-	if p.age.maxSeconds != 0 {
-		version = agedFormatVersion
-		b = binary.LittleEndian.AppendUint32(b[:len(b)-ageBytes], p.age.lastUsed)
-		b = binary.LittleEndian.AppendUint32(b, p.age.maxSeconds)
-	}
+	b = append(b, p.salt[:len(p.salt)-ageBytes]...)
+	b = binary.LittleEndian.AppendUint32(b, p.age.lastUsed)
+	b = binary.LittleEndian.AppendUint32(b, p.age.maxSeconds)
 	description := nameEncoding.EncodeToString(b)
-	return p.namePrefix(version) + description[:directoryChars] + "/" + description[directoryChars:]
+	return p.namePrefix(formatVersion) + description[:directoryChars] + "/" + description[directoryChars:]
 }
 
 // namePrefix returns the part of the name that all format versions have in common.
@@ -161,15 +151,10 @@ func isNewerPack(name string) bool {
 // parsePackName is the inverse of packID.name. It accepts only names that name could have returned. For a
 // pack in another format, it still returns the scope and the epoch.
 func parsePackName(name string) (p packID, ok bool) {
-	p, version, rest := parseNamePrefix(name)
+	p, _, rest := parseNamePrefix(name)
 	b, err := nameEncoding.DecodeString(strings.Replace(rest, "/", "", 1))
 	if err != nil || len(b) != descriptionBytes {
 		return p, false
-	}
-	if version == agedFormatVersion {
-		age := b[descriptionBytes-ageBytes:]
-		p.age = packAge{binary.LittleEndian.Uint32(age), binary.LittleEndian.Uint32(age[4:])}
-		clear(age)
 	}
 
 	p.anchor, b = ids.BlockKey(b), b[len(p.anchor):]
@@ -179,7 +164,10 @@ func parsePackName(name string) (p packID, ok bool) {
 	for i := range paging.MaxPartWords {
 		p.parts, b = p.parts.WithWord(i, binary.LittleEndian.Uint64(b)), b[8:]
 	}
-	p.key, p.salt = keyID(binary.LittleEndian.Uint32(b)), salt(b[4:])
+	p.key, b = keyID(binary.LittleEndian.Uint32(b)), b[4:]
+	saltBytes := copy(p.salt[:len(p.salt)-ageBytes], b)
+	b = b[saltBytes:]
+	p.age = packAge{binary.LittleEndian.Uint32(b), binary.LittleEndian.Uint32(b[4:])}
 	return p, p.name() == name
 }
 

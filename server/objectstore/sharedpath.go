@@ -25,10 +25,12 @@ func (l label) marked() label {
 	return l
 }
 
-// standsFor reports whether l is a label of the model. Packs from before version 0.4 have no mark.
-func (l label) standsFor(model string) bool {
-	plain := labelOf(model)
-	return l == plain || (aliases.IsAtSharedPath(model) && l == plain.marked())
+// modelLabelOf returns the label of a model, which has the mark if the model is at the shared path.
+func modelLabelOf(model string) label {
+	if aliases.IsAtSharedPath(model) {
+		return labelOf(model).marked()
+	}
+	return labelOf(model)
 }
 
 // isAtPathOf reports whether selector names the shared path, and means s by that.

@@ -499,9 +499,7 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	// Each attempt has its own salt, because a block may have been recomputed with other bytes since the last.
 	keys := s.index.keys()
 	d.key, d.salt = keys.active, newSalt()
-	if d.age.maxSeconds != 0 {
-		clear(d.salt[len(d.salt)-ageBytes:])
-	}
+	clear(d.salt[len(d.salt)-ageBytes:])
 	d.run = runs.MembersOf(cluster.ClaimKeys(d.namespace, d.hashes))
 	_, size := d.offsets(d.layout)
 	if size > s.cfg.inFlightBytes() {

@@ -175,7 +175,8 @@ func TestSpillsDoNotSuspendTheTable(t *testing.T) {
 		target.Write(hashes[:1], 0, clustertest.Page)
 
 		_, err := source.Cluster.Peer(target.ID).OfferBlocks(t.Context(), &kvtierv1.OfferBlocksRequest{
-			Namespace: paging.EncodeNamespace(tc.Namespace), Parts: paging.PartsOf(0).Words(), Spill: true,
+			Namespace: paging.EncodeNamespace(tc.Namespace), Parts: paging.PartsOf(0).Words(),
+			Kind:   kvtierv1.OfferKind_OFFER_KIND_SPILL,
 			Blocks: []*kvtierv1.OfferedBlock{{BlockHash: hashes[1][:], ParentHash: hashes[0][:], Position: 1}},
 		})
 		if got := target.ReadLocal(hashes); got != 2 || err != nil {

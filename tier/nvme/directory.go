@@ -31,7 +31,7 @@ const (
 	probeName      = "probe" + tmpSuffix
 	speedProbeName = "speed" + tmpSuffix
 
-	formatText = "kvtier-nvme 1\n"
+	formatText = "kvtier-nvme 6\n"
 )
 
 // ErrInUse means that another Tier or process has the directory open. It also matches
@@ -180,8 +180,10 @@ func checkFormat(vol volume, path string) error {
 
 	file := filepath.Join(path, formatName)
 	var version release.Version
-	if _, err := fmt.Sscanf(string(text), "kvtier-nvme %d\n", &version); err == nil && version > release.Current {
-		return fmt.Errorf("%w; %s", release.CheckReadable(file, version), discardAdvice(path))
+	if _, err := fmt.Sscanf(string(text), "kvtier-nvme %d\n", &version); err == nil {
+		if err := release.CheckReadable(file, version, discardAdvice(path)); err != nil {
+			return err
+		}
 	}
 	return fmt.Errorf("%s has format %.40q, but this version reads %q; %s: %w",
 		file, text, formatText, discardAdvice(path), paging.ErrIncompatible)
@@ -189,7 +191,7 @@ func checkFormat(vol volume, path string) error {
 
 // discardAdvice is the remedy for a directory whose format is unknown.
 func discardAdvice(path string) string {
-	return fmt.Sprintf("the directory was not modified; to discard its cached pages, remove the contents of %s", path)
+	return fmt.Sprintf("the directory was not modified; to discard its cached pages, empty the directory %s", path)
 }
 
 // checkSegments returns paging.ErrIncompatible if the segment directory holds anything but

@@ -2,23 +2,22 @@ package nvme
 
 import (
 	"archive/zip"
-	"flag"
 	"io"
 	"os"
 	"path/filepath"
 	"testing"
-)
 
-var writeFixture = flag.Bool("write-fixture", false, "regenerate testdata/format1.zip (never for a released format)")
+	"github.com/kvtier/kvtier/internal/check/frozen"
+)
 
 // fixturePageSizes are the lengths of the pages in a fixture, indexed by page number.
 var fixturePageSizes = []uint32{1, 4095, 4096, 5000, 12_288}
 
-// TestFixtures checks that a saved directory of each on-disk format can still be read and written.
-func TestFixtures(t *testing.T) {
+// TestFrozenDirectory checks that a saved directory of each on-disk format can still be read and written.
+func TestFrozenDirectory(t *testing.T) {
 	t.Parallel()
-	const name = "testdata/format1.zip"
-	if *writeFixture {
+	const name = "testdata/format6.zip"
+	if frozen.MayRecord(name) {
 		makeFixture(t, name)
 	}
 

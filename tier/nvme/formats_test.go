@@ -9,7 +9,7 @@ import (
 )
 
 func TestFrozenFormats(t *testing.T) {
-	// TestFixtures reads a whole directory.
+	// TestFrozenDirectory reads a whole directory.
 	frozen.Text(t, formatName, formatText)
 	frozen.Text(t, "files", fmt.Sprint([]string{lockName, ownerName, indexName, speedProbeName, segmentName(1)}))
 	frozen.Text(t, "counter key", counterKey)

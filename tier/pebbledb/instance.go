@@ -54,7 +54,7 @@ const (
 // only on a hung disk.
 const openTimeout = time.Minute
 
-// restrictDir makes an existing directory private. Releases up to 0.4 created it with mode 0755. A failure is no
+// restrictDir makes an existing directory private. A copy or a volume manager may have opened it up. A failure is no
 // reason to lose the cache, since some file systems have no modes and a parent may protect the files.
 func (d *DB) restrictDir() {
 	if vfs.Root(d.cfg.FS) != vfs.Default {

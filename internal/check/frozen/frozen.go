@@ -60,6 +60,12 @@ func Sample(t *testing.T, name, fresh string) string {
 	return fresh
 }
 
+// MayRecord reports whether a test is to write the fixture at path: it is missing, and KVTIER_FREEZE is set.
+func MayRecord(path string) bool {
+	_, err := os.Stat(path)
+	return errors.Is(err, os.ErrNotExist) && os.Getenv("KVTIER_FREEZE") != ""
+}
+
 // Text fails the test unless got is the recorded value of a name.
 func Text(t *testing.T, name, got string) {
 	t.Helper()

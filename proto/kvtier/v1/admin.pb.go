@@ -388,7 +388,7 @@ type GetStatusResponse struct {
 	Incarnation uint64 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// Version of the program.
 	Version string `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
-	// The release whose formats the node writes, such as "0.1".
+	// The release whose formats the node writes, such as "0.6".
 	ClusterVersion string `protobuf:"bytes,22,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	// When it started.
 	Started *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=started,proto3" json:"started,omitempty"`
@@ -2173,7 +2173,7 @@ type PageInfo struct {
 	Verdict string `protobuf:"bytes,8,opt,name=verdict,proto3" json:"verdict,omitempty"`
 	// Rank of this copy, from -1 to 102. A lower rank is evicted first.
 	Rank int32 `protobuf:"varint,9,opt,name=rank,proto3" json:"rank,omitempty"`
-	// The rule that gives the page its place in the eviction order, such as "borrowed". Release 0.4 sets neither field.
+	// The rule that gives the page its place in the eviction order, such as "borrowed".
 	RankReason    string `protobuf:"bytes,10,opt,name=rank_reason,json=rankReason,proto3" json:"rank_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2592,7 +2592,7 @@ func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
 // FinalizeUpgradeResponse is the response of FinalizeUpgrade.
 type FinalizeUpgradeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The cluster version now, such as "0.2".
+	// The cluster version now, such as "0.6".
 	Version string `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
 	// The version at which the responding node was before the call.
 	PreviousVersion string `protobuf:"bytes,2,opt,name=previous_version,json=previousVersion,proto3" json:"previous_version,omitempty"`
@@ -3522,8 +3522,6 @@ type CacheUsage struct {
 	ReadBytes uint64 `protobuf:"varint,7,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
 	// Page bytes that engines committed.
 	WrittenBytes uint64 `protobuf:"varint,8,opt,name=written_bytes,json=writtenBytes,proto3" json:"written_bytes,omitempty"`
-	// Not set since release 0.5. Ignore the estimate of an older node, which concurrent requests inflate.
-	PrefillSecondsSaved float64 `protobuf:"fixed64,9,opt,name=prefill_seconds_saved,json=prefillSecondsSaved,proto3" json:"prefill_seconds_saved,omitempty"`
 	// Time that fetches waited.
 	ReadWait *WaitTimes `protobuf:"bytes,10,opt,name=read_wait,json=readWait,proto3" json:"read_wait,omitempty"`
 	// Time that reservations and commits waited.
@@ -3534,8 +3532,6 @@ type CacheUsage struct {
 	NewTokens uint64 `protobuf:"varint,13,opt,name=new_tokens,json=newTokens,proto3" json:"new_tokens,omitempty"`
 	// Missed tokens that it remembers evicting, or that follow such a gap.
 	EvictedTokens uint64 `protobuf:"varint,14,opt,name=evicted_tokens,json=evictedTokens,proto3" json:"evicted_tokens,omitempty"`
-	// Not set since release 0.5.
-	TimedHitTokens uint64 `protobuf:"varint,15,opt,name=timed_hit_tokens,json=timedHitTokens,proto3" json:"timed_hit_tokens,omitempty"`
 	// Tokens that decode engines loaded after a handover from a prefill engine. They are neither requested nor hits.
 	TransferredTokens uint64 `protobuf:"varint,16,opt,name=transferred_tokens,json=transferredTokens,proto3" json:"transferred_tokens,omitempty"`
 	unknownFields     protoimpl.UnknownFields
@@ -3628,13 +3624,6 @@ func (x *CacheUsage) GetWrittenBytes() uint64 {
 	return 0
 }
 
-func (x *CacheUsage) GetPrefillSecondsSaved() float64 {
-	if x != nil {
-		return x.PrefillSecondsSaved
-	}
-	return 0
-}
-
 func (x *CacheUsage) GetReadWait() *WaitTimes {
 	if x != nil {
 		return x.ReadWait
@@ -3666,13 +3655,6 @@ func (x *CacheUsage) GetNewTokens() uint64 {
 func (x *CacheUsage) GetEvictedTokens() uint64 {
 	if x != nil {
 		return x.EvictedTokens
-	}
-	return 0
-}
-
-func (x *CacheUsage) GetTimedHitTokens() uint64 {
-	if x != nil {
-		return x.TimedHitTokens
 	}
 	return 0
 }
@@ -5778,7 +5760,7 @@ type RecordTraceResponse struct {
 	Limit string `protobuf:"bytes,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	// With coverage or limit: requests that were left out so far because the recording could not keep up.
 	DroppedCalls uint64 `protobuf:"varint,3,opt,name=dropped_calls,json=droppedCalls,proto3" json:"dropped_calls,omitempty"`
-	// In the first and the last message, and whenever it changes. Absent in the first: the node runs release 0.3.
+	// In the first and the last message, and whenever it changes.
 	Coverage      *TraceCoverage `protobuf:"bytes,4,opt,name=coverage,proto3" json:"coverage,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5998,7 +5980,7 @@ type TraceRequest struct {
 	EngineTokens uint32 `protobuf:"varint,7,opt,name=engine_tokens,json=engineTokens,proto3" json:"engine_tokens,omitempty"`
 	// Leading tokens that the engine had, or the lookup found.
 	FoundTokens uint32 `protobuf:"varint,8,opt,name=found_tokens,json=foundTokens,proto3" json:"found_tokens,omitempty"`
-	// What the model stores. Absent: the node runs release 0.3.
+	// What the model stores.
 	Sizes *TraceSizes `protobuf:"bytes,9,opt,name=sizes,proto3" json:"sizes,omitempty"`
 	// Why the request does not describe the workload well enough for a prediction.
 	Obstacle TraceObstacle `protobuf:"varint,10,opt,name=obstacle,proto3,enum=kvtier.v1.TraceObstacle" json:"obstacle,omitempty"`
@@ -7781,7 +7763,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"ModelUsage\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x02 \x01(\tR\x05model\x12+\n" +
-	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\x8b\x06\n" +
+	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\xad\x05\n" +
 	"\n" +
 	"CacheUsage\x12)\n" +
 	"\x10requested_tokens\x18\x01 \x01(\x04R\x0frequestedTokens\x12$\n" +
@@ -7792,8 +7774,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\rmissed_tokens\x18\x06 \x03(\v2'.kvtier.v1.CacheUsage.MissedTokensEntryR\fmissedTokens\x12\x1d\n" +
 	"\n" +
 	"read_bytes\x18\a \x01(\x04R\treadBytes\x12#\n" +
-	"\rwritten_bytes\x18\b \x01(\x04R\fwrittenBytes\x122\n" +
-	"\x15prefill_seconds_saved\x18\t \x01(\x01R\x13prefillSecondsSaved\x121\n" +
+	"\rwritten_bytes\x18\b \x01(\x04R\fwrittenBytes\x121\n" +
 	"\tread_wait\x18\n" +
 	" \x01(\v2\x14.kvtier.v1.WaitTimesR\breadWait\x123\n" +
 	"\n" +
@@ -7801,8 +7782,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x10store_hit_tokens\x18\f \x01(\x04R\x0estoreHitTokens\x12\x1d\n" +
 	"\n" +
 	"new_tokens\x18\r \x01(\x04R\tnewTokens\x12%\n" +
-	"\x0eevicted_tokens\x18\x0e \x01(\x04R\revictedTokens\x12(\n" +
-	"\x10timed_hit_tokens\x18\x0f \x01(\x04R\x0etimedHitTokens\x12-\n" +
+	"\x0eevicted_tokens\x18\x0e \x01(\x04R\revictedTokens\x12-\n" +
 	"\x12transferred_tokens\x18\x10 \x01(\x04R\x11transferredTokens\x1a?\n" +
 	"\x11MissedTokensEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +

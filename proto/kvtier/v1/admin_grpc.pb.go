@@ -120,7 +120,7 @@ type AdminServiceClient interface {
 	// GetPurgeStatus reports each node's progress in applying purges.
 	GetPurgeStatus(ctx context.Context, in *GetPurgeStatusRequest, opts ...grpc.CallOption) (*GetPurgeStatusResponse, error)
 	// RecordTrace streams the requests that engines look up on all nodes, with sequence numbers in place of
-	// hashes, tenants and nodes. One recording runs at a time. A node of release 0.3 records only itself.
+	// hashes, tenants and nodes. One recording runs at a time.
 	RecordTrace(ctx context.Context, in *RecordTraceRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordTraceResponse], error)
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
 	// that are still being published are not reported.
@@ -515,7 +515,7 @@ type AdminServiceServer interface {
 	// GetPurgeStatus reports each node's progress in applying purges.
 	GetPurgeStatus(context.Context, *GetPurgeStatusRequest) (*GetPurgeStatusResponse, error)
 	// RecordTrace streams the requests that engines look up on all nodes, with sequence numbers in place of
-	// hashes, tenants and nodes. One recording runs at a time. A node of release 0.3 records only itself.
+	// hashes, tenants and nodes. One recording runs at a time.
 	RecordTrace(*RecordTraceRequest, grpc.ServerStreamingServer[RecordTraceResponse]) error
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
 	// that are still being published are not reported.

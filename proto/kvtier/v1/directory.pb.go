@@ -369,63 +369,6 @@ func (PlanState) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{5}
 }
 
-// StepKind is what a step does.
-type StepKind int32
-
-const (
-	// Never sent.
-	StepKind_STEP_KIND_UNSPECIFIED StepKind = 0
-	// Migrate a session.
-	StepKind_STEP_KIND_MOVE StepKind = 1
-	// Copy unreplicated blocks that belong to no session. Only in plans that were stored before release 0.3.
-	StepKind_STEP_KIND_COPY StepKind = 2
-	// Discard unreplicated blocks that belong to no session. Only in plans that were stored before release 0.3.
-	StepKind_STEP_KIND_DROP StepKind = 3
-)
-
-// Enum value maps for StepKind.
-var (
-	StepKind_name = map[int32]string{
-		0: "STEP_KIND_UNSPECIFIED",
-		1: "STEP_KIND_MOVE",
-		2: "STEP_KIND_COPY",
-		3: "STEP_KIND_DROP",
-	}
-	StepKind_value = map[string]int32{
-		"STEP_KIND_UNSPECIFIED": 0,
-		"STEP_KIND_MOVE":        1,
-		"STEP_KIND_COPY":        2,
-		"STEP_KIND_DROP":        3,
-	}
-)
-
-func (x StepKind) Enum() *StepKind {
-	p := new(StepKind)
-	*p = x
-	return p
-}
-
-func (x StepKind) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (StepKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[6].Descriptor()
-}
-
-func (StepKind) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[6]
-}
-
-func (x StepKind) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use StepKind.Descriptor instead.
-func (StepKind) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{6}
-}
-
 // StepState is the state of a step.
 type StepState int32
 
@@ -475,11 +418,11 @@ func (x StepState) String() string {
 }
 
 func (StepState) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[7].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[6].Descriptor()
 }
 
 func (StepState) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[7]
+	return &file_kvtier_v1_directory_proto_enumTypes[6]
 }
 
 func (x StepState) Number() protoreflect.EnumNumber {
@@ -488,7 +431,7 @@ func (x StepState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StepState.Descriptor instead.
 func (StepState) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{6}
 }
 
 // LeftCause is why a drain left blocks behind.
@@ -556,11 +499,11 @@ func (x LeftCause) String() string {
 }
 
 func (LeftCause) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[8].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[7].Descriptor()
 }
 
 func (LeftCause) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[8]
+	return &file_kvtier_v1_directory_proto_enumTypes[7]
 }
 
 func (x LeftCause) Number() protoreflect.EnumNumber {
@@ -569,7 +512,7 @@ func (x LeftCause) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LeftCause.Descriptor instead.
 func (LeftCause) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{7}
 }
 
 // DirectoryResult is what a command did.
@@ -637,11 +580,11 @@ func (x DirectoryResult) String() string {
 }
 
 func (DirectoryResult) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[9].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[8].Descriptor()
 }
 
 func (DirectoryResult) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[9]
+	return &file_kvtier_v1_directory_proto_enumTypes[8]
 }
 
 func (x DirectoryResult) Number() protoreflect.EnumNumber {
@@ -650,7 +593,7 @@ func (x DirectoryResult) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DirectoryResult.Descriptor instead.
 func (DirectoryResult) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{8}
 }
 
 // DirectoryCommand is one entry of the log.
@@ -1425,7 +1368,7 @@ type SetNodeState struct {
 	// If set, the node advances to this phase, and state is ignored.
 	StopPhase StopPhase `protobuf:"varint,4,opt,name=stop_phase,json=stopPhase,proto3,enum=kvtier.v1.StopPhase" json:"stop_phase,omitempty"`
 	// With stop_phase: the node serves nothing until it has joined again, and the leader may remove it
-	// after this many milliseconds. 0: no change. From version 0.4.
+	// after this many milliseconds. 0: no change.
 	RemoveAfterMs int64 `protobuf:"varint,5,opt,name=remove_after_ms,json=removeAfterMs,proto3" json:"remove_after_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3072,8 +3015,6 @@ type PlanOptions struct {
 	// Timeout in milliseconds on the state machine's clock, at most 30 days. 0: none, except that a drain offers
 	// ordinary blocks for ten minutes only, unless its node is the last one.
 	DeadlineMs uint64 `protobuf:"varint,3,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
-	// Ignored since release 0.4, but stored plans may have it. A node of 0.3 leaves its cold blocks behind.
-	DropCold bool `protobuf:"varint,4,opt,name=drop_cold,json=dropCold,proto3" json:"drop_cold,omitempty"`
 	// How long a session or block counts as hot after use, in milliseconds. 0: one minute.
 	HotWindowMs   uint64 `protobuf:"varint,5,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3131,13 +3072,6 @@ func (x *PlanOptions) GetDeadlineMs() uint64 {
 	return 0
 }
 
-func (x *PlanOptions) GetDropCold() bool {
-	if x != nil {
-		return x.DropCold
-	}
-	return false
-}
-
 func (x *PlanOptions) GetHotWindowMs() uint64 {
 	if x != nil {
 		return x.HotWindowMs
@@ -3145,30 +3079,26 @@ func (x *PlanOptions) GetHotWindowMs() uint64 {
 	return 0
 }
 
-// PlanStep is one step of a plan.
+// PlanStep is the migration of one session in a plan.
 type PlanStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The kind.
-	Kind StepKind `protobuf:"varint,1,opt,name=kind,proto3,enum=kvtier.v1.StepKind" json:"kind,omitempty"`
-	// Migration only: the session, as "tenant/name".
+	// The session, as "tenant/name".
 	Session string `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
-	// Migration only: the session's epoch at planning time. The step is skipped if it has changed.
+	// The session's epoch at planning time. The step is skipped if it has changed.
 	Epoch uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Source node id, 16 bytes.
 	From []byte `protobuf:"bytes,4,opt,name=from,proto3" json:"from,omitempty"`
-	// Target node id, 16 bytes. Empty: none.
+	// Target node id, 16 bytes.
 	To []byte `protobuf:"bytes,5,opt,name=to,proto3" json:"to,omitempty"`
-	// Expected bytes to copy or discard.
+	// Expected bytes to copy.
 	Bytes uint64 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Copy only: whether the blocks are hot.
-	Hot bool `protobuf:"varint,7,opt,name=hot,proto3" json:"hot,omitempty"`
 	// Why it is in the plan, in one line.
 	Rationale string `protobuf:"bytes,8,opt,name=rationale,proto3" json:"rationale,omitempty"`
 	// Current state.
 	State StepState `protobuf:"varint,9,opt,name=state,proto3,enum=kvtier.v1.StepState" json:"state,omitempty"`
 	// Why it failed or was skipped.
 	Reason string `protobuf:"bytes,10,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Bytes copied or discarded.
+	// Bytes copied.
 	DoneBytes     uint64 `protobuf:"varint,11,opt,name=done_bytes,json=doneBytes,proto3" json:"done_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3204,13 +3134,6 @@ func (*PlanStep) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{27}
 }
 
-func (x *PlanStep) GetKind() StepKind {
-	if x != nil {
-		return x.Kind
-	}
-	return StepKind_STEP_KIND_UNSPECIFIED
-}
-
 func (x *PlanStep) GetSession() string {
 	if x != nil {
 		return x.Session
@@ -3244,13 +3167,6 @@ func (x *PlanStep) GetBytes() uint64 {
 		return x.Bytes
 	}
 	return 0
-}
-
-func (x *PlanStep) GetHot() bool {
-	if x != nil {
-		return x.Hot
-	}
-	return false
 }
 
 func (x *PlanStep) GetRationale() string {
@@ -3316,7 +3232,7 @@ type PlanRecord struct {
 	RemainingSessions uint64 `protobuf:"varint,15,opt,name=remaining_sessions,json=remainingSessions,proto3" json:"remaining_sessions,omitempty"`
 	// The part of copied_bytes that no migration copied.
 	EvacuatedBytes uint64 `protobuf:"varint,16,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
-	// The blocks that a drain left behind, largest entry first, at most 512 entries. Empty before cluster version 0.3.
+	// The blocks that a drain left behind, largest entry first, at most 512 entries.
 	Left          []*LeftBlocks `protobuf:"bytes,17,rep,name=left,proto3" json:"left,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3845,7 +3761,7 @@ type SetPlanState struct {
 	RemainingSessions uint64 `protobuf:"varint,6,opt,name=remaining_sessions,json=remainingSessions,proto3" json:"remaining_sessions,omitempty"`
 	// Bytes of non-session blocks copied since the plan began. 0: unchanged.
 	EvacuatedBytes uint64 `protobuf:"varint,7,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
-	// The blocks that a drain left behind. Needs cluster version 0.3.
+	// The blocks that a drain left behind.
 	Left          []*LeftBlocks `protobuf:"bytes,8,rep,name=left,proto3" json:"left,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5346,22 +5262,19 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06pinned\x18\x14 \x01(\bR\x06pinned\x12%\n" +
 	"\x0emigration_pins\x18\x15 \x01(\bR\rmigrationPins\x12\x1f\n" +
 	"\vfirst_epoch\x18\x16 \x01(\x04R\n" +
-	"firstEpoch\"\xd7\x01\n" +
+	"firstEpoch\"\xba\x01\n" +
 	"\vPlanOptions\x121\n" +
 	"\x15node_bytes_per_second\x18\x01 \x01(\x04R\x12nodeBytesPerSecond\x123\n" +
 	"\x16total_bytes_per_second\x18\x02 \x01(\x04R\x13totalBytesPerSecond\x12\x1f\n" +
 	"\vdeadline_ms\x18\x03 \x01(\x04R\n" +
-	"deadlineMs\x12\x1b\n" +
-	"\tdrop_cold\x18\x04 \x01(\bR\bdropCold\x12\"\n" +
-	"\rhot_window_ms\x18\x05 \x01(\x04R\vhotWindowMs\"\xb0\x02\n" +
-	"\bPlanStep\x12'\n" +
-	"\x04kind\x18\x01 \x01(\x0e2\x13.kvtier.v1.StepKindR\x04kind\x12\x18\n" +
+	"deadlineMs\x12\"\n" +
+	"\rhot_window_ms\x18\x05 \x01(\x04R\vhotWindowMs\"\xf5\x01\n" +
+	"\bPlanStep\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x14\n" +
 	"\x05epoch\x18\x03 \x01(\x04R\x05epoch\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\fR\x04from\x12\x0e\n" +
 	"\x02to\x18\x05 \x01(\fR\x02to\x12\x14\n" +
-	"\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12\x10\n" +
-	"\x03hot\x18\a \x01(\bR\x03hot\x12\x1c\n" +
+	"\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12\x1c\n" +
 	"\trationale\x18\b \x01(\tR\trationale\x12*\n" +
 	"\x05state\x18\t \x01(\x0e2\x14.kvtier.v1.StepStateR\x05state\x12\x16\n" +
 	"\x06reason\x18\n" +
@@ -5548,12 +5461,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x11PLAN_STATE_PAUSED\x10\x02\x12\x13\n" +
 	"\x0fPLAN_STATE_DONE\x10\x03\x12\x15\n" +
 	"\x11PLAN_STATE_FAILED\x10\x04\x12\x18\n" +
-	"\x14PLAN_STATE_CANCELLED\x10\x05*a\n" +
-	"\bStepKind\x12\x19\n" +
-	"\x15STEP_KIND_UNSPECIFIED\x10\x00\x12\x12\n" +
-	"\x0eSTEP_KIND_MOVE\x10\x01\x12\x12\n" +
-	"\x0eSTEP_KIND_COPY\x10\x02\x12\x12\n" +
-	"\x0eSTEP_KIND_DROP\x10\x03*\x9b\x01\n" +
+	"\x14PLAN_STATE_CANCELLED\x10\x05*\x9b\x01\n" +
 	"\tStepState\x12\x1a\n" +
 	"\x16STEP_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12STEP_STATE_PENDING\x10\x01\x12\x16\n" +
@@ -5596,7 +5504,7 @@ func file_kvtier_v1_directory_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_directory_proto_rawDescData
 }
 
-var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
+var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
 var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_kvtier_v1_directory_proto_goTypes = []any{
 	(NodeState)(0),            // 0: kvtier.v1.NodeState
@@ -5605,142 +5513,140 @@ var file_kvtier_v1_directory_proto_goTypes = []any{
 	(Cordon)(0),               // 3: kvtier.v1.Cordon
 	(PlanKind)(0),             // 4: kvtier.v1.PlanKind
 	(PlanState)(0),            // 5: kvtier.v1.PlanState
-	(StepKind)(0),             // 6: kvtier.v1.StepKind
-	(StepState)(0),            // 7: kvtier.v1.StepState
-	(LeftCause)(0),            // 8: kvtier.v1.LeftCause
-	(DirectoryResult)(0),      // 9: kvtier.v1.DirectoryResult
-	(*DirectoryCommand)(nil),  // 10: kvtier.v1.DirectoryCommand
-	(*FinalizeVersion)(nil),   // 11: kvtier.v1.FinalizeVersion
-	(*Tick)(nil),              // 12: kvtier.v1.Tick
-	(*JoinNode)(nil),          // 13: kvtier.v1.JoinNode
-	(*Predecessor)(nil),       // 14: kvtier.v1.Predecessor
-	(*TierCapacity)(nil),      // 15: kvtier.v1.TierCapacity
-	(*SetNodeState)(nil),      // 16: kvtier.v1.SetNodeState
-	(*RemoveNode)(nil),        // 17: kvtier.v1.RemoveNode
-	(*PutNamespace)(nil),      // 18: kvtier.v1.PutNamespace
-	(*RemoveNamespace)(nil),   // 19: kvtier.v1.RemoveNamespace
-	(*ClaimBatch)(nil),        // 20: kvtier.v1.ClaimBatch
-	(*ClaimRepair)(nil),       // 21: kvtier.v1.ClaimRepair
-	(*DropClaims)(nil),        // 22: kvtier.v1.DropClaims
-	(*SessionCommand)(nil),    // 23: kvtier.v1.SessionCommand
-	(*OpenSession)(nil),       // 24: kvtier.v1.OpenSession
-	(*SessionChain)(nil),      // 25: kvtier.v1.SessionChain
-	(*AppendSession)(nil),     // 26: kvtier.v1.AppendSession
-	(*CloseSession)(nil),      // 27: kvtier.v1.CloseSession
-	(*RetainSession)(nil),     // 28: kvtier.v1.RetainSession
-	(*PrepareMigration)(nil),  // 29: kvtier.v1.PrepareMigration
-	(*FreezeMigration)(nil),   // 30: kvtier.v1.FreezeMigration
-	(*CommitMigration)(nil),   // 31: kvtier.v1.CommitMigration
-	(*AbortMigration)(nil),    // 32: kvtier.v1.AbortMigration
-	(*TakeOver)(nil),          // 33: kvtier.v1.TakeOver
-	(*ExpireSessions)(nil),    // 34: kvtier.v1.ExpireSessions
-	(*SessionRecord)(nil),     // 35: kvtier.v1.SessionRecord
-	(*PlanOptions)(nil),       // 36: kvtier.v1.PlanOptions
-	(*PlanStep)(nil),          // 37: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),        // 38: kvtier.v1.PlanRecord
-	(*LeftBlocks)(nil),        // 39: kvtier.v1.LeftBlocks
-	(*StartPlan)(nil),         // 40: kvtier.v1.StartPlan
-	(*UpdatePlanSteps)(nil),   // 41: kvtier.v1.UpdatePlanSteps
-	(*StepResult)(nil),        // 42: kvtier.v1.StepResult
-	(*StartPlanRound)(nil),    // 43: kvtier.v1.StartPlanRound
-	(*SetPlanState)(nil),      // 44: kvtier.v1.SetPlanState
-	(*SetPlanOptions)(nil),    // 45: kvtier.v1.SetPlanOptions
-	(*UndrainNode)(nil),       // 46: kvtier.v1.UndrainNode
-	(*AppendAudit)(nil),       // 47: kvtier.v1.AppendAudit
-	(*AuditRecord)(nil),       // 48: kvtier.v1.AuditRecord
-	(*AuditRecords)(nil),      // 49: kvtier.v1.AuditRecords
-	(*DirectoryRecord)(nil),   // 50: kvtier.v1.DirectoryRecord
-	(*SnapshotHeader)(nil),    // 51: kvtier.v1.SnapshotHeader
-	(*NodeRecord)(nil),        // 52: kvtier.v1.NodeRecord
-	(*NamespaceRecord)(nil),   // 53: kvtier.v1.NamespaceRecord
-	(*ClaimsRecord)(nil),      // 54: kvtier.v1.ClaimsRecord
-	(*RequestsRecord)(nil),    // 55: kvtier.v1.RequestsRecord
-	(*SnapshotEnd)(nil),       // 56: kvtier.v1.SnapshotEnd
-	(*NamespaceSelector)(nil), // 57: kvtier.v1.NamespaceSelector
-	(*PurgeNamespaces)(nil),   // 58: kvtier.v1.PurgeNamespaces
-	(*PurgeRecord)(nil),       // 59: kvtier.v1.PurgeRecord
-	(Tier)(0),                 // 60: kvtier.v1.Tier
+	(StepState)(0),            // 6: kvtier.v1.StepState
+	(LeftCause)(0),            // 7: kvtier.v1.LeftCause
+	(DirectoryResult)(0),      // 8: kvtier.v1.DirectoryResult
+	(*DirectoryCommand)(nil),  // 9: kvtier.v1.DirectoryCommand
+	(*FinalizeVersion)(nil),   // 10: kvtier.v1.FinalizeVersion
+	(*Tick)(nil),              // 11: kvtier.v1.Tick
+	(*JoinNode)(nil),          // 12: kvtier.v1.JoinNode
+	(*Predecessor)(nil),       // 13: kvtier.v1.Predecessor
+	(*TierCapacity)(nil),      // 14: kvtier.v1.TierCapacity
+	(*SetNodeState)(nil),      // 15: kvtier.v1.SetNodeState
+	(*RemoveNode)(nil),        // 16: kvtier.v1.RemoveNode
+	(*PutNamespace)(nil),      // 17: kvtier.v1.PutNamespace
+	(*RemoveNamespace)(nil),   // 18: kvtier.v1.RemoveNamespace
+	(*ClaimBatch)(nil),        // 19: kvtier.v1.ClaimBatch
+	(*ClaimRepair)(nil),       // 20: kvtier.v1.ClaimRepair
+	(*DropClaims)(nil),        // 21: kvtier.v1.DropClaims
+	(*SessionCommand)(nil),    // 22: kvtier.v1.SessionCommand
+	(*OpenSession)(nil),       // 23: kvtier.v1.OpenSession
+	(*SessionChain)(nil),      // 24: kvtier.v1.SessionChain
+	(*AppendSession)(nil),     // 25: kvtier.v1.AppendSession
+	(*CloseSession)(nil),      // 26: kvtier.v1.CloseSession
+	(*RetainSession)(nil),     // 27: kvtier.v1.RetainSession
+	(*PrepareMigration)(nil),  // 28: kvtier.v1.PrepareMigration
+	(*FreezeMigration)(nil),   // 29: kvtier.v1.FreezeMigration
+	(*CommitMigration)(nil),   // 30: kvtier.v1.CommitMigration
+	(*AbortMigration)(nil),    // 31: kvtier.v1.AbortMigration
+	(*TakeOver)(nil),          // 32: kvtier.v1.TakeOver
+	(*ExpireSessions)(nil),    // 33: kvtier.v1.ExpireSessions
+	(*SessionRecord)(nil),     // 34: kvtier.v1.SessionRecord
+	(*PlanOptions)(nil),       // 35: kvtier.v1.PlanOptions
+	(*PlanStep)(nil),          // 36: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),        // 37: kvtier.v1.PlanRecord
+	(*LeftBlocks)(nil),        // 38: kvtier.v1.LeftBlocks
+	(*StartPlan)(nil),         // 39: kvtier.v1.StartPlan
+	(*UpdatePlanSteps)(nil),   // 40: kvtier.v1.UpdatePlanSteps
+	(*StepResult)(nil),        // 41: kvtier.v1.StepResult
+	(*StartPlanRound)(nil),    // 42: kvtier.v1.StartPlanRound
+	(*SetPlanState)(nil),      // 43: kvtier.v1.SetPlanState
+	(*SetPlanOptions)(nil),    // 44: kvtier.v1.SetPlanOptions
+	(*UndrainNode)(nil),       // 45: kvtier.v1.UndrainNode
+	(*AppendAudit)(nil),       // 46: kvtier.v1.AppendAudit
+	(*AuditRecord)(nil),       // 47: kvtier.v1.AuditRecord
+	(*AuditRecords)(nil),      // 48: kvtier.v1.AuditRecords
+	(*DirectoryRecord)(nil),   // 49: kvtier.v1.DirectoryRecord
+	(*SnapshotHeader)(nil),    // 50: kvtier.v1.SnapshotHeader
+	(*NodeRecord)(nil),        // 51: kvtier.v1.NodeRecord
+	(*NamespaceRecord)(nil),   // 52: kvtier.v1.NamespaceRecord
+	(*ClaimsRecord)(nil),      // 53: kvtier.v1.ClaimsRecord
+	(*RequestsRecord)(nil),    // 54: kvtier.v1.RequestsRecord
+	(*SnapshotEnd)(nil),       // 55: kvtier.v1.SnapshotEnd
+	(*NamespaceSelector)(nil), // 56: kvtier.v1.NamespaceSelector
+	(*PurgeNamespaces)(nil),   // 57: kvtier.v1.PurgeNamespaces
+	(*PurgeRecord)(nil),       // 58: kvtier.v1.PurgeRecord
+	(Tier)(0),                 // 59: kvtier.v1.Tier
 }
 var file_kvtier_v1_directory_proto_depIdxs = []int32{
-	13, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
-	16, // 1: kvtier.v1.DirectoryCommand.set_node_state:type_name -> kvtier.v1.SetNodeState
-	17, // 2: kvtier.v1.DirectoryCommand.remove_node:type_name -> kvtier.v1.RemoveNode
-	18, // 3: kvtier.v1.DirectoryCommand.put_namespace:type_name -> kvtier.v1.PutNamespace
-	19, // 4: kvtier.v1.DirectoryCommand.remove_namespace:type_name -> kvtier.v1.RemoveNamespace
-	20, // 5: kvtier.v1.DirectoryCommand.claim_batch:type_name -> kvtier.v1.ClaimBatch
-	21, // 6: kvtier.v1.DirectoryCommand.claim_repair:type_name -> kvtier.v1.ClaimRepair
-	22, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
-	12, // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
-	23, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
-	34, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
-	40, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
-	41, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
-	43, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
-	44, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
-	46, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
-	47, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
-	45, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
-	58, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
-	11, // 19: kvtier.v1.DirectoryCommand.finalize_version:type_name -> kvtier.v1.FinalizeVersion
-	15, // 20: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
-	14, // 21: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
-	60, // 22: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
+	12, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
+	15, // 1: kvtier.v1.DirectoryCommand.set_node_state:type_name -> kvtier.v1.SetNodeState
+	16, // 2: kvtier.v1.DirectoryCommand.remove_node:type_name -> kvtier.v1.RemoveNode
+	17, // 3: kvtier.v1.DirectoryCommand.put_namespace:type_name -> kvtier.v1.PutNamespace
+	18, // 4: kvtier.v1.DirectoryCommand.remove_namespace:type_name -> kvtier.v1.RemoveNamespace
+	19, // 5: kvtier.v1.DirectoryCommand.claim_batch:type_name -> kvtier.v1.ClaimBatch
+	20, // 6: kvtier.v1.DirectoryCommand.claim_repair:type_name -> kvtier.v1.ClaimRepair
+	21, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
+	11, // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
+	22, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
+	33, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
+	39, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
+	40, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
+	42, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
+	43, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
+	45, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
+	46, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
+	44, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
+	57, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
+	10, // 19: kvtier.v1.DirectoryCommand.finalize_version:type_name -> kvtier.v1.FinalizeVersion
+	14, // 20: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
+	13, // 21: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
+	59, // 22: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
 	0,  // 23: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
 	1,  // 24: kvtier.v1.SetNodeState.stop_phase:type_name -> kvtier.v1.StopPhase
-	24, // 25: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
-	26, // 26: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
-	27, // 27: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
-	28, // 28: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
-	29, // 29: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
-	30, // 30: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
-	31, // 31: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
-	32, // 32: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
-	33, // 33: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
-	28, // 34: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
-	25, // 35: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	60, // 36: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
-	25, // 37: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
+	23, // 25: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
+	25, // 26: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
+	26, // 27: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
+	27, // 28: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
+	28, // 29: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
+	29, // 30: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
+	30, // 31: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
+	31, // 32: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
+	32, // 33: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
+	27, // 34: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
+	24, // 35: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
+	59, // 36: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
+	24, // 37: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
 	2,  // 38: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
-	25, // 39: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
-	28, // 40: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	60, // 41: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
-	6,  // 42: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
-	7,  // 43: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
-	4,  // 44: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
-	36, // 45: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
-	37, // 46: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
-	5,  // 47: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
-	39, // 48: kvtier.v1.PlanRecord.left:type_name -> kvtier.v1.LeftBlocks
-	8,  // 49: kvtier.v1.LeftBlocks.cause:type_name -> kvtier.v1.LeftCause
-	38, // 50: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	42, // 51: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
-	7,  // 52: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	37, // 53: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
-	5,  // 54: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
-	39, // 55: kvtier.v1.SetPlanState.left:type_name -> kvtier.v1.LeftBlocks
-	36, // 56: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
-	48, // 57: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
-	51, // 58: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
-	52, // 59: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
-	53, // 60: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
-	54, // 61: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
-	55, // 62: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
-	56, // 63: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
-	35, // 64: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
-	38, // 65: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
-	49, // 66: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
-	59, // 67: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
-	13, // 68: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
-	0,  // 69: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	3,  // 70: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
-	1,  // 71: kvtier.v1.NodeRecord.stop_phase:type_name -> kvtier.v1.StopPhase
-	57, // 72: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
-	57, // 73: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
-	74, // [74:74] is the sub-list for method output_type
-	74, // [74:74] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	24, // 39: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
+	27, // 40: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
+	59, // 41: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
+	6,  // 42: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
+	4,  // 43: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
+	35, // 44: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
+	36, // 45: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
+	5,  // 46: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
+	38, // 47: kvtier.v1.PlanRecord.left:type_name -> kvtier.v1.LeftBlocks
+	7,  // 48: kvtier.v1.LeftBlocks.cause:type_name -> kvtier.v1.LeftCause
+	37, // 49: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
+	41, // 50: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
+	6,  // 51: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
+	36, // 52: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	5,  // 53: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	38, // 54: kvtier.v1.SetPlanState.left:type_name -> kvtier.v1.LeftBlocks
+	35, // 55: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
+	47, // 56: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
+	50, // 57: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
+	51, // 58: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
+	52, // 59: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
+	53, // 60: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
+	54, // 61: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
+	55, // 62: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
+	34, // 63: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
+	37, // 64: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
+	48, // 65: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
+	58, // 66: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
+	12, // 67: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
+	0,  // 68: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
+	3,  // 69: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
+	1,  // 70: kvtier.v1.NodeRecord.stop_phase:type_name -> kvtier.v1.StopPhase
+	56, // 71: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
+	56, // 72: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
+	73, // [73:73] is the sub-list for method output_type
+	73, // [73:73] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_directory_proto_init() }
@@ -5798,7 +5704,7 @@ func file_kvtier_v1_directory_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_directory_proto_rawDesc), len(file_kvtier_v1_directory_proto_rawDesc)),
-			NumEnums:      10,
+			NumEnums:      9,
 			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   0,

@@ -665,7 +665,7 @@ func (*AttachRequest_CpuCopies) isAttachRequest_Message() {}
 type PrivateHashes struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Why the engine shares no pages, for the node's status, which shows 512 characters. A later message
-	// replaces it. Empty: engines with the same weights have the same salt. Release 0.3 ignores this field.
+	// replaces it. Empty: engines with the same weights have the same salt.
 	Reason        string `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -845,7 +845,7 @@ type Hello struct {
 	Instance *EngineInstance `protobuf:"bytes,13,opt,name=instance,proto3" json:"instance,omitempty"`
 	// A digest of each setting that counts towards the engine's layouts, so that the status can name
 	// those that separate two engines. At most 128 names, of 1 to 96 letters, digits and underscores.
-	// They are not part of a namespace. Release 0.4 ignores this field.
+	// They are not part of a namespace.
 	SettingDigests map[string]uint32 `protobuf:"bytes,14,rep,name=setting_digests,json=settingDigests,proto3" json:"setting_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed32,2,opt,name=value"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1948,10 +1948,8 @@ type LookupRequest struct {
 	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
 	Uncounted bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
-	// Sent by clients of release 0.4, and ignored.
-	PrefillTokensPerSecond float64 `protobuf:"fixed64,8,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
 	// What a trace needs to know about the request behind a counted lookup of a prefix. Absent: the engine has
-	// the blocks before first_block, and they are unknown. Release 0.3 ignores this field.
+	// the blocks before first_block, and they are unknown.
 	Prompt        *Prompt `protobuf:"bytes,7,opt,name=prompt,proto3" json:"prompt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2029,13 +2027,6 @@ func (x *LookupRequest) GetUncounted() bool {
 	return false
 }
 
-func (x *LookupRequest) GetPrefillTokensPerSecond() float64 {
-	if x != nil {
-		return x.PrefillTokensPerSecond
-	}
-	return 0
-}
-
 func (x *LookupRequest) GetPrompt() *Prompt {
 	if x != nil {
 		return x.Prompt
@@ -2054,7 +2045,7 @@ type Prompt struct {
 	// What the engine saves only where a later request can resume. Without RESUME_DATA_WINDOWS, a full node takes a
 	// window of one page for a recurrent state, and does not keep the page before it for audits.
 	ResumeData ResumeData `protobuf:"varint,3,opt,name=resume_data,json=resumeData,proto3,enum=kvtier.v1.ResumeData" json:"resume_data,omitempty"`
-	// A prefill engine has served this request, so a trace must not record it again. Release 0.4 ignores it.
+	// A prefill engine has served this request, so a trace must not record it again.
 	Transfer      bool `protobuf:"varint,4,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2242,7 +2233,7 @@ type LookupReport struct {
 	EngineHit bool `protobuf:"varint,4,opt,name=engine_hit,json=engineHit,proto3" json:"engine_hit,omitempty"`
 	// With engine_hit: the engine will save these blocks again before it evicts them, so a full node evicts them
 	// from RAM first. The mark ends with a block's next use, or with the attachment. An engine sends it on the
-	// attachment of its rank 0. Release 0.3 ignores this field.
+	// attachment of its rank 0.
 	Exclusive     bool `protobuf:"varint,5,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2345,7 +2336,7 @@ type FetchRequest struct {
 	// before its timeout unless it has a prefill rate. Absent: it takes turns with the other reads.
 	Load *Load `protobuf:"bytes,16,opt,name=load,proto3" json:"load,omitempty"`
 	// A prefill engine has handed the prompt over, so its tokens count as transferred, and not as hits. Unlike
-	// uncounted, this has no effect on eviction. Release 0.4 ignores it.
+	// uncounted, this has no effect on eviction.
 	Transfer      bool `protobuf:"varint,17,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2473,7 +2464,7 @@ func (x *FetchRequest) GetTransfer() bool {
 }
 
 // Load identifies the reads of one hit. All ranks send the same values, whether or not their node has
-// admitted the load. Release 0.4 ignores it.
+// admitted the load.
 type Load struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A random number other than 0. Each tenant has its own.
@@ -4486,7 +4477,7 @@ type ReadPagesRequest struct {
 	// Leave the call out of the hit rate, because it repeats another one for the same prompt.
 	Uncounted bool `protobuf:"varint,8,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
 	// Time allowed for loading pages, without the time to send them. It is at most half of the time until the call's
-	// deadline, which is also what 0 selects. Nodes of 0.3 ignore it.
+	// deadline, which is also what 0 selects.
 	Timeout *durationpb.Duration `protobuf:"bytes,9,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// As in FetchRequest.
 	Transfer      bool `protobuf:"varint,10,opt,name=transfer,proto3" json:"transfer,omitempty"`
@@ -5421,7 +5412,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12#\n" +
 	"\rsibling_sizes\x18\x02 \x03(\rR\fsiblingSizes\x12+\n" +
-	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\xbe\x02\n" +
+	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\x83\x02\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5429,8 +5420,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vfirst_block\x18\x04 \x01(\rR\n" +
 	"firstBlock\x12(\n" +
 	"\x04mode\x18\x05 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1c\n" +
-	"\tuncounted\x18\x06 \x01(\bR\tuncounted\x129\n" +
-	"\x19prefill_tokens_per_second\x18\b \x01(\x01R\x16prefillTokensPerSecond\x12)\n" +
+	"\tuncounted\x18\x06 \x01(\bR\tuncounted\x12)\n" +
 	"\x06prompt\x18\a \x01(\v2\x11.kvtier.v1.PromptR\x06prompt\"\xac\x01\n" +
 	"\x06Prompt\x12)\n" +
 	"\x10preceding_hashes\x18\x01 \x01(\fR\x0fprecedingHashes\x12#\n" +

@@ -69,7 +69,6 @@ type PagesServiceClient interface {
 	Lookup(ctx context.Context, in *LookupRequest, opts ...grpc.CallOption) (*LookupResponse, error)
 	// AdmitLoad decides whether a hit on disks, peers or the object store is worth waiting for. Later
 	// decisions count an admitted load's unread bytes, until Cancel or the end of the attachment.
-	// Release 0.4 does not have this call.
 	AdmitLoad(ctx context.Context, in *AdmitLoadRequest, opts ...grpc.CallOption) (*AdmitLoadResponse, error)
 	// ListSlots returns the slots of a lease that did not fit in the response that granted it.
 	ListSlots(ctx context.Context, in *ListSlotsRequest, opts ...grpc.CallOption) (*ListSlotsResponse, error)
@@ -312,7 +311,6 @@ type PagesServiceServer interface {
 	Lookup(context.Context, *LookupRequest) (*LookupResponse, error)
 	// AdmitLoad decides whether a hit on disks, peers or the object store is worth waiting for. Later
 	// decisions count an admitted load's unread bytes, until Cancel or the end of the attachment.
-	// Release 0.4 does not have this call.
 	AdmitLoad(context.Context, *AdmitLoadRequest) (*AdmitLoadResponse, error)
 	// ListSlots returns the slots of a lease that did not fit in the response that granted it.
 	ListSlots(context.Context, *ListSlotsRequest) (*ListSlotsResponse, error)

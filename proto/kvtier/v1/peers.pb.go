@@ -25,6 +25,72 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// OfferKind says why a node asks a peer to keep blocks. The Go type tier.OfferKind describes each kind in full.
+type OfferKind int32
+
+const (
+	// Invalid.
+	OfferKind_OFFER_KIND_UNSPECIFIED OfferKind = 0
+	// The caller wants to evict blocks that the receiver holds too.
+	OfferKind_OFFER_KIND_DUPLICATE OfferKind = 1
+	// The caller wants to evict blocks. The receiver fetches those that it lacks, if it has free or colder space.
+	OfferKind_OFFER_KIND_SPILL OfferKind = 2
+	// The caller is being drained, and lists the best blocks first. The receiver takes each one that displaces only
+	// blocks of less worth.
+	OfferKind_OFFER_KIND_DRAIN OfferKind = 3
+	// An engine is saving blocks that the caller need not store if the receiver holds them.
+	OfferKind_OFFER_KIND_SAVE OfferKind = 4
+	// A request on the caller has passed the listed blocks. The caller wants no promise.
+	OfferKind_OFFER_KIND_PASS OfferKind = 5
+)
+
+// Enum value maps for OfferKind.
+var (
+	OfferKind_name = map[int32]string{
+		0: "OFFER_KIND_UNSPECIFIED",
+		1: "OFFER_KIND_DUPLICATE",
+		2: "OFFER_KIND_SPILL",
+		3: "OFFER_KIND_DRAIN",
+		4: "OFFER_KIND_SAVE",
+		5: "OFFER_KIND_PASS",
+	}
+	OfferKind_value = map[string]int32{
+		"OFFER_KIND_UNSPECIFIED": 0,
+		"OFFER_KIND_DUPLICATE":   1,
+		"OFFER_KIND_SPILL":       2,
+		"OFFER_KIND_DRAIN":       3,
+		"OFFER_KIND_SAVE":        4,
+		"OFFER_KIND_PASS":        5,
+	}
+)
+
+func (x OfferKind) Enum() *OfferKind {
+	p := new(OfferKind)
+	*p = x
+	return p
+}
+
+func (x OfferKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (OfferKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_peers_proto_enumTypes[0].Descriptor()
+}
+
+func (OfferKind) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_peers_proto_enumTypes[0]
+}
+
+func (x OfferKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use OfferKind.Descriptor instead.
+func (OfferKind) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{0}
+}
+
 // ProposeRequest is the request of PeerService.Propose.
 type ProposeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -446,7 +512,7 @@ type GetHeldBlocksRequest struct {
 	// Block hashes, 32 bytes each, at most 8,192.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Instead of the parts, report how long a load of the blocks would wait. It is due after this time, which may
-	// be negative; see Load. Release 0.4 ignores this field.
+	// be negative; see Load.
 	LoadDueIn     *durationpb.Duration `protobuf:"bytes,3,opt,name=load_due_in,json=loadDueIn,proto3" json:"load_due_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -846,19 +912,18 @@ type OfferBlocksRequest struct {
 	Blocks []*OfferedBlock `protobuf:"bytes,4,rep,name=blocks,proto3" json:"blocks,omitempty"`
 	// Time for which the coldest quarter of the tenant's blocks on the caller has been idle.
 	HorizonMs uint64 `protobuf:"varint,5,opt,name=horizon_ms,json=horizonMs,proto3" json:"horizon_ms,omitempty"`
-	// Fetch the blocks that the receiver lacks, if it has free or colder space.
-	Spill bool `protobuf:"varint,6,opt,name=spill,proto3" json:"spill,omitempty"`
-	// The caller is being drained, and lists the best blocks first. The receiver takes each one that displaces only
-	// blocks of less worth. The caller also sets spill.
-	Drain bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
+	// Why the caller makes the offer. Required.
+	Kind OfferKind `protobuf:"varint,6,opt,name=kind,proto3,enum=kvtier.v1.OfferKind" json:"kind,omitempty"`
+	// Save only: it does not come from TP rank 0, so it does not count as a use of the blocks.
+	OtherRank bool `protobuf:"varint,7,opt,name=other_rank,json=otherRank,proto3" json:"other_rank,omitempty"`
 	// Drain only: the tenant's maximum age on the caller, or 0. A laxer receiver would not get the pages.
 	MaxAgeSeconds uint32 `protobuf:"varint,8,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
 	// Drain only: likewise, whether the tenant is RAM-only.
 	RamOnly bool `protobuf:"varint,9,opt,name=ram_only,json=ramOnly,proto3" json:"ram_only,omitempty"`
-	// If not 0, the caller wants no promise. It reports that a request has this many blocks of the listed blocks'
-	// chain, which supersedes the window pages and recurrent states before the end of that prefix.
+	// Pass only: a request has this many blocks of the listed blocks' chain, which supersedes the window pages and
+	// recurrent states before the end of that prefix. At least 1.
 	PrefixBlocks uint32 `protobuf:"varint,10,opt,name=prefix_blocks,json=prefixBlocks,proto3" json:"prefix_blocks,omitempty"`
-	// With prefix_blocks: the request computes everything after that prefix.
+	// Pass only: the request computes everything after that prefix.
 	Resumes       bool `protobuf:"varint,11,opt,name=resumes,proto3" json:"resumes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -929,16 +994,16 @@ func (x *OfferBlocksRequest) GetHorizonMs() uint64 {
 	return 0
 }
 
-func (x *OfferBlocksRequest) GetSpill() bool {
+func (x *OfferBlocksRequest) GetKind() OfferKind {
 	if x != nil {
-		return x.Spill
+		return x.Kind
 	}
-	return false
+	return OfferKind_OFFER_KIND_UNSPECIFIED
 }
 
-func (x *OfferBlocksRequest) GetDrain() bool {
+func (x *OfferBlocksRequest) GetOtherRank() bool {
 	if x != nil {
-		return x.Drain
+		return x.OtherRank
 	}
 	return false
 }
@@ -1874,7 +1939,7 @@ func (x *GetMigrationRequest) GetAwaitEnd() bool {
 // GetNodeUsageRequest is the request of PeerService.GetNodeUsage.
 type GetNodeUsageRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Size only the sessions used this recently. 0: all. Release 0.4 sends 0, and always sizes all.
+	// Size only the sessions used this recently.
 	HotWindowMs   uint64 `protobuf:"varint,1,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1922,10 +1987,8 @@ type GetNodeUsageResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Usage per tier.
 	Tiers []*TierUse `protobuf:"bytes,1,rep,name=tiers,proto3" json:"tiers,omitempty"`
-	// Only release 0.3 sets it. Callers add it to unreplicated_cold_bytes.
-	UnreplicatedHotBytes uint64 `protobuf:"varint,2,opt,name=unreplicated_hot_bytes,json=unreplicatedHotBytes,proto3" json:"unreplicated_hot_bytes,omitempty"`
-	// Bytes that no other live node holds, less unreplicated_hot_bytes.
-	UnreplicatedColdBytes uint64 `protobuf:"varint,3,opt,name=unreplicated_cold_bytes,json=unreplicatedColdBytes,proto3" json:"unreplicated_cold_bytes,omitempty"`
+	// Bytes that no other live node holds.
+	UnreplicatedBytes uint64 `protobuf:"varint,3,opt,name=unreplicated_bytes,json=unreplicatedBytes,proto3" json:"unreplicated_bytes,omitempty"`
 	// Recent throughput of cache hits.
 	HitBytesPerSecond uint64 `protobuf:"varint,4,opt,name=hit_bytes_per_second,json=hitBytesPerSecond,proto3" json:"hit_bytes_per_second,omitempty"`
 	// Block runs that local sessions share, parents first, at most 8,192.
@@ -1973,16 +2036,9 @@ func (x *GetNodeUsageResponse) GetTiers() []*TierUse {
 	return nil
 }
 
-func (x *GetNodeUsageResponse) GetUnreplicatedHotBytes() uint64 {
+func (x *GetNodeUsageResponse) GetUnreplicatedBytes() uint64 {
 	if x != nil {
-		return x.UnreplicatedHotBytes
-	}
-	return 0
-}
-
-func (x *GetNodeUsageResponse) GetUnreplicatedColdBytes() uint64 {
-	if x != nil {
-		return x.UnreplicatedColdBytes
+		return x.UnreplicatedBytes
 	}
 	return 0
 }
@@ -2015,14 +2071,6 @@ type EvacuateRequest struct {
 	Plan []byte `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
 	// Attempt number, from 1. If a later attempt with the same options is running, it continues.
 	Attempt uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// Unused since release 0.3.
-	Targets []*EvacuateTarget `protobuf:"bytes,3,rep,name=targets,proto3" json:"targets,omitempty"`
-	// Unused since release 0.3.
-	BytesPerSecond uint64 `protobuf:"varint,4,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
-	// Unused since release 0.3.
-	DropCold bool `protobuf:"varint,5,opt,name=drop_cold,json=dropCold,proto3" json:"drop_cold,omitempty"`
-	// Unused since release 0.3.
-	HotWindowMs uint64 `protobuf:"varint,6,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
 	// Bytes that the leader knows all attempts to have copied. A restarted node counts on from there.
 	EvacuatedBytes uint64 `protobuf:"varint,7,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -2073,34 +2121,6 @@ func (x *EvacuateRequest) GetAttempt() uint32 {
 	return 0
 }
 
-func (x *EvacuateRequest) GetTargets() []*EvacuateTarget {
-	if x != nil {
-		return x.Targets
-	}
-	return nil
-}
-
-func (x *EvacuateRequest) GetBytesPerSecond() uint64 {
-	if x != nil {
-		return x.BytesPerSecond
-	}
-	return 0
-}
-
-func (x *EvacuateRequest) GetDropCold() bool {
-	if x != nil {
-		return x.DropCold
-	}
-	return false
-}
-
-func (x *EvacuateRequest) GetHotWindowMs() uint64 {
-	if x != nil {
-		return x.HotWindowMs
-	}
-	return 0
-}
-
 func (x *EvacuateRequest) GetEvacuatedBytes() uint64 {
 	if x != nil {
 		return x.EvacuatedBytes
@@ -2113,18 +2133,12 @@ type EvacuateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether the attempt has finished.
 	Ended bool `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`
-	// Unused since release 0.3.
-	Targets []*EvacuateTarget `protobuf:"bytes,2,rep,name=targets,proto3" json:"targets,omitempty"`
 	// Total bytes copied.
 	CopiedBytes uint64 `protobuf:"varint,3,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
 	// Blocks that must move for the drain to succeed, and have not.
 	RemainingBlocks uint64 `protobuf:"varint,4,opt,name=remaining_blocks,json=remainingBlocks,proto3" json:"remaining_blocks,omitempty"`
 	// Size of all blocks that have not moved.
 	RemainingBytes uint64 `protobuf:"varint,5,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
-	// Unused since release 0.3.
-	DroppedBlocks uint64 `protobuf:"varint,6,opt,name=dropped_blocks,json=droppedBlocks,proto3" json:"dropped_blocks,omitempty"`
-	// Unused since release 0.3.
-	DroppedBytes uint64 `protobuf:"varint,7,opt,name=dropped_bytes,json=droppedBytes,proto3" json:"dropped_bytes,omitempty"`
 	// One-line explanation of why blocks remain.
 	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The attempt being reported: the requested one or a later one.
@@ -2174,13 +2188,6 @@ func (x *EvacuateResponse) GetEnded() bool {
 	return false
 }
 
-func (x *EvacuateResponse) GetTargets() []*EvacuateTarget {
-	if x != nil {
-		return x.Targets
-	}
-	return nil
-}
-
 func (x *EvacuateResponse) GetCopiedBytes() uint64 {
 	if x != nil {
 		return x.CopiedBytes
@@ -2198,20 +2205,6 @@ func (x *EvacuateResponse) GetRemainingBlocks() uint64 {
 func (x *EvacuateResponse) GetRemainingBytes() uint64 {
 	if x != nil {
 		return x.RemainingBytes
-	}
-	return 0
-}
-
-func (x *EvacuateResponse) GetDroppedBlocks() uint64 {
-	if x != nil {
-		return x.DroppedBlocks
-	}
-	return 0
-}
-
-func (x *EvacuateResponse) GetDroppedBytes() uint64 {
-	if x != nil {
-		return x.DroppedBytes
 	}
 	return 0
 }
@@ -2525,7 +2518,7 @@ type EngineNamespaces struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The last 16 namespaces that it has registered, 32 bytes each.
 	NamespaceIds [][]byte `protobuf:"bytes,1,rep,name=namespace_ids,json=namespaceIds,proto3" json:"namespace_ids,omitempty"`
-	// See Hello.setting_digests. Release 0.4 does not send them.
+	// See Hello.setting_digests.
 	SettingDigests map[string]uint32 `protobuf:"bytes,2,rep,name=setting_digests,json=settingDigests,proto3" json:"setting_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed32,2,opt,name=value"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -2865,8 +2858,6 @@ type TierUse struct {
 	Tier Tier `protobuf:"varint,1,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// Its capacity.
 	BudgetBytes uint64 `protobuf:"varint,2,opt,name=budget_bytes,json=budgetBytes,proto3" json:"budget_bytes,omitempty"`
-	// Bytes of stored pages.
-	UsedBytes uint64 `protobuf:"varint,3,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// Bytes of pages that belong to the node's sessions, counting each page once.
 	SessionBytes  uint64 `protobuf:"varint,4,opt,name=session_bytes,json=sessionBytes,proto3" json:"session_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2917,71 +2908,9 @@ func (x *TierUse) GetBudgetBytes() uint64 {
 	return 0
 }
 
-func (x *TierUse) GetUsedBytes() uint64 {
-	if x != nil {
-		return x.UsedBytes
-	}
-	return 0
-}
-
 func (x *TierUse) GetSessionBytes() uint64 {
 	if x != nil {
 		return x.SessionBytes
-	}
-	return 0
-}
-
-// EvacuateTarget is a node that receives blocks during a drain.
-type EvacuateTarget struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Node ID, 16 bytes.
-	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	// Bytes planned for the node, or copied to it.
-	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *EvacuateTarget) Reset() {
-	*x = EvacuateTarget{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *EvacuateTarget) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*EvacuateTarget) ProtoMessage() {}
-
-func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use EvacuateTarget.ProtoReflect.Descriptor instead.
-func (*EvacuateTarget) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{45}
-}
-
-func (x *EvacuateTarget) GetNode() []byte {
-	if x != nil {
-		return x.Node
-	}
-	return nil
-}
-
-func (x *EvacuateTarget) GetBytes() uint64 {
-	if x != nil {
-		return x.Bytes
 	}
 	return 0
 }
@@ -2997,7 +2926,7 @@ type GetLocalPurgesRequest struct {
 
 func (x *GetLocalPurgesRequest) Reset() {
 	*x = GetLocalPurgesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3009,7 +2938,7 @@ func (x *GetLocalPurgesRequest) String() string {
 func (*GetLocalPurgesRequest) ProtoMessage() {}
 
 func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3022,7 +2951,7 @@ func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesRequest.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetLocalPurgesRequest) GetConfirmQuorum() bool {
@@ -3045,7 +2974,7 @@ type GetLocalPurgesResponse struct {
 
 func (x *GetLocalPurgesResponse) Reset() {
 	*x = GetLocalPurgesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3057,7 +2986,7 @@ func (x *GetLocalPurgesResponse) String() string {
 func (*GetLocalPurgesResponse) ProtoMessage() {}
 
 func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3070,7 +2999,7 @@ func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesResponse.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetLocalPurgesResponse) GetPurges() []*PurgeRecord {
@@ -3106,7 +3035,7 @@ type HintSessionRequest struct {
 
 func (x *HintSessionRequest) Reset() {
 	*x = HintSessionRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3118,7 +3047,7 @@ func (x *HintSessionRequest) String() string {
 func (*HintSessionRequest) ProtoMessage() {}
 
 func (x *HintSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3131,7 +3060,7 @@ func (x *HintSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HintSessionRequest.ProtoReflect.Descriptor instead.
 func (*HintSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *HintSessionRequest) GetSession() string {
@@ -3182,7 +3111,7 @@ type HintSessionResponse struct {
 
 func (x *HintSessionResponse) Reset() {
 	*x = HintSessionResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3194,7 +3123,7 @@ func (x *HintSessionResponse) String() string {
 func (*HintSessionResponse) ProtoMessage() {}
 
 func (x *HintSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3207,7 +3136,7 @@ func (x *HintSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HintSessionResponse.ProtoReflect.Descriptor instead.
 func (*HintSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *HintSessionResponse) GetBlocks() uint64 {
@@ -3243,7 +3172,7 @@ type ReservePackRequest struct {
 
 func (x *ReservePackRequest) Reset() {
 	*x = ReservePackRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3255,7 +3184,7 @@ func (x *ReservePackRequest) String() string {
 func (*ReservePackRequest) ProtoMessage() {}
 
 func (x *ReservePackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3268,7 +3197,7 @@ func (x *ReservePackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservePackRequest.ProtoReflect.Descriptor instead.
 func (*ReservePackRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReservePackRequest) GetNode() []byte {
@@ -3321,7 +3250,7 @@ type ReservePackResponse struct {
 
 func (x *ReservePackResponse) Reset() {
 	*x = ReservePackResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3333,7 +3262,7 @@ func (x *ReservePackResponse) String() string {
 func (*ReservePackResponse) ProtoMessage() {}
 
 func (x *ReservePackResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3346,7 +3275,7 @@ func (x *ReservePackResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservePackResponse.ProtoReflect.Descriptor instead.
 func (*ReservePackResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReservePackResponse) GetDuplicate() bool {
@@ -3389,7 +3318,7 @@ type PollTraceRequest struct {
 
 func (x *PollTraceRequest) Reset() {
 	*x = PollTraceRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3401,7 +3330,7 @@ func (x *PollTraceRequest) String() string {
 func (*PollTraceRequest) ProtoMessage() {}
 
 func (x *PollTraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3414,7 +3343,7 @@ func (x *PollTraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollTraceRequest.ProtoReflect.Descriptor instead.
 func (*PollTraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PollTraceRequest) GetKey() []byte {
@@ -3475,7 +3404,7 @@ type PollTraceResponse struct {
 
 func (x *PollTraceResponse) Reset() {
 	*x = PollTraceResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3487,7 +3416,7 @@ func (x *PollTraceResponse) String() string {
 func (*PollTraceResponse) ProtoMessage() {}
 
 func (x *PollTraceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3500,7 +3429,7 @@ func (x *PollTraceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollTraceResponse.ProtoReflect.Descriptor instead.
 func (*PollTraceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PollTraceResponse) GetStream() uint64 {
@@ -3569,7 +3498,7 @@ type TraceCall struct {
 
 func (x *TraceCall) Reset() {
 	*x = TraceCall{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[54]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3581,7 +3510,7 @@ func (x *TraceCall) String() string {
 func (*TraceCall) ProtoMessage() {}
 
 func (x *TraceCall) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[54]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3594,7 +3523,7 @@ func (x *TraceCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceCall.ProtoReflect.Descriptor instead.
 func (*TraceCall) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *TraceCall) GetAt() *durationpb.Duration {
@@ -3683,7 +3612,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\rparent_hashes\x18\x06 \x01(\fR\fparentHashes\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
-	"\areasons\x18\x02 \x01(\fR\areasons\"\xe6\x02\n" +
+	"\areasons\x18\x02 \x01(\fR\areasons\"\x83\x03\n" +
 	"\x12OfferBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\x1e\n" +
 	"\n" +
@@ -3692,9 +3621,10 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05parts\x18\x03 \x03(\x04R\x05parts\x12/\n" +
 	"\x06blocks\x18\x04 \x03(\v2\x17.kvtier.v1.OfferedBlockR\x06blocks\x12\x1d\n" +
 	"\n" +
-	"horizon_ms\x18\x05 \x01(\x04R\thorizonMs\x12\x14\n" +
-	"\x05spill\x18\x06 \x01(\bR\x05spill\x12\x14\n" +
-	"\x05drain\x18\a \x01(\bR\x05drain\x12&\n" +
+	"horizon_ms\x18\x05 \x01(\x04R\thorizonMs\x12(\n" +
+	"\x04kind\x18\x06 \x01(\x0e2\x14.kvtier.v1.OfferKindR\x04kind\x12\x1d\n" +
+	"\n" +
+	"other_rank\x18\a \x01(\bR\totherRank\x12&\n" +
 	"\x0fmax_age_seconds\x18\b \x01(\rR\rmaxAgeSeconds\x12\x19\n" +
 	"\bram_only\x18\t \x01(\bR\aramOnly\x12#\n" +
 	"\rprefix_blocks\x18\n" +
@@ -3713,7 +3643,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x04kept\x18\x01 \x03(\bR\x04kept\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\areasons\x18\x03 \x01(\fR\areasons\x12$\n" +
-	"\x0evictim_idle_ms\x18\x04 \x01(\x04R\fvictimIdleMs\"\xc0\x01\n" +
+	"\x0evictim_idle_ms\x18\x04 \x01(\x04R\fvictimIdleMs\"\xba\x01\n" +
 	"\rBlockSettings\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1a\n" +
@@ -3721,7 +3651,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\vttl_seconds\x18\x03 \x01(\rR\n" +
 	"ttlSeconds\x12$\n" +
 	"\x0erefresh_on_hit\x18\x04 \x01(\bR\frefreshOnHit\x12'\n" +
-	"\x0felapsed_seconds\x18\x06 \x01(\rR\x0eelapsedSecondsJ\x04\b\x05\x10\x06\"p\n" +
+	"\x0felapsed_seconds\x18\x06 \x01(\rR\x0eelapsedSeconds\"p\n" +
 	"\x19MergeBlockSettingsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x120\n" +
 	"\x06blocks\x18\x02 \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06blocks\"6\n" +
@@ -3757,30 +3687,22 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x1b\n" +
 	"\tawait_end\x18\x01 \x01(\bR\bawaitEnd\"9\n" +
 	"\x13GetNodeUsageRequest\x12\"\n" +
-	"\rhot_window_ms\x18\x01 \x01(\x04R\vhotWindowMs\"\xb2\x02\n" +
+	"\rhot_window_ms\x18\x01 \x01(\x04R\vhotWindowMs\"\xf3\x01\n" +
 	"\x14GetNodeUsageResponse\x12(\n" +
-	"\x05tiers\x18\x01 \x03(\v2\x12.kvtier.v1.TierUseR\x05tiers\x124\n" +
-	"\x16unreplicated_hot_bytes\x18\x02 \x01(\x04R\x14unreplicatedHotBytes\x126\n" +
-	"\x17unreplicated_cold_bytes\x18\x03 \x01(\x04R\x15unreplicatedColdBytes\x12/\n" +
+	"\x05tiers\x18\x01 \x03(\v2\x12.kvtier.v1.TierUseR\x05tiers\x12-\n" +
+	"\x12unreplicated_bytes\x18\x03 \x01(\x04R\x11unreplicatedBytes\x12/\n" +
 	"\x14hit_bytes_per_second\x18\x04 \x01(\x04R\x11hitBytesPerSecond\x12,\n" +
 	"\x06shared\x18\x05 \x03(\v2\x14.kvtier.v1.SharedRunR\x06shared\x12#\n" +
-	"\rspilled_bytes\x18\x06 \x01(\x04R\fspilledBytes\"\x88\x02\n" +
+	"\rspilled_bytes\x18\x06 \x01(\x04R\fspilledBytes\"h\n" +
 	"\x0fEvacuateRequest\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12\x18\n" +
-	"\aattempt\x18\x02 \x01(\rR\aattempt\x123\n" +
-	"\atargets\x18\x03 \x03(\v2\x19.kvtier.v1.EvacuateTargetR\atargets\x12(\n" +
-	"\x10bytes_per_second\x18\x04 \x01(\x04R\x0ebytesPerSecond\x12\x1b\n" +
-	"\tdrop_cold\x18\x05 \x01(\bR\bdropCold\x12\"\n" +
-	"\rhot_window_ms\x18\x06 \x01(\x04R\vhotWindowMs\x12'\n" +
-	"\x0fevacuated_bytes\x18\a \x01(\x04R\x0eevacuatedBytes\"\xa2\x03\n" +
+	"\aattempt\x18\x02 \x01(\rR\aattempt\x12'\n" +
+	"\x0fevacuated_bytes\x18\a \x01(\x04R\x0eevacuatedBytes\"\xa1\x02\n" +
 	"\x10EvacuateResponse\x12\x14\n" +
-	"\x05ended\x18\x01 \x01(\bR\x05ended\x123\n" +
-	"\atargets\x18\x02 \x03(\v2\x19.kvtier.v1.EvacuateTargetR\atargets\x12!\n" +
+	"\x05ended\x18\x01 \x01(\bR\x05ended\x12!\n" +
 	"\fcopied_bytes\x18\x03 \x01(\x04R\vcopiedBytes\x12)\n" +
 	"\x10remaining_blocks\x18\x04 \x01(\x04R\x0fremainingBlocks\x12'\n" +
-	"\x0fremaining_bytes\x18\x05 \x01(\x04R\x0eremainingBytes\x12%\n" +
-	"\x0edropped_blocks\x18\x06 \x01(\x04R\rdroppedBlocks\x12#\n" +
-	"\rdropped_bytes\x18\a \x01(\x04R\fdroppedBytes\x12\x16\n" +
+	"\x0fremaining_bytes\x18\x05 \x01(\x04R\x0eremainingBytes\x12\x16\n" +
 	"\x06reason\x18\b \x01(\tR\x06reason\x12\x18\n" +
 	"\aattempt\x18\t \x01(\rR\aattempt\x12#\n" +
 	"\rearlier_bytes\x18\n" +
@@ -3823,16 +3745,11 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\n" +
 	"nvme_bytes\x18\x05 \x01(\x04R\tnvmeBytes\x12\x1a\n" +
 	"\bsessions\x18\x06 \x03(\x06R\bsessions\x12#\n" +
-	"\rspilled_bytes\x18\a \x01(\x04R\fspilledBytes\"\x95\x01\n" +
+	"\rspilled_bytes\x18\a \x01(\x04R\fspilledBytes\"v\n" +
 	"\aTierUse\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12!\n" +
-	"\fbudget_bytes\x18\x02 \x01(\x04R\vbudgetBytes\x12\x1d\n" +
-	"\n" +
-	"used_bytes\x18\x03 \x01(\x04R\tusedBytes\x12#\n" +
-	"\rsession_bytes\x18\x04 \x01(\x04R\fsessionBytes\":\n" +
-	"\x0eEvacuateTarget\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\fR\x04node\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\">\n" +
+	"\fbudget_bytes\x18\x02 \x01(\x04R\vbudgetBytes\x12#\n" +
+	"\rsession_bytes\x18\x04 \x01(\x04R\fsessionBytes\">\n" +
 	"\x15GetLocalPurgesRequest\x12%\n" +
 	"\x0econfirm_quorum\x18\x01 \x01(\bR\rconfirmQuorum\"|\n" +
 	"\x16GetLocalPurgesResponse\x12.\n" +
@@ -3876,7 +3793,14 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x02at\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x02at\x12\x16\n" +
 	"\x06blocks\x18\x02 \x03(\x06R\x06blocks\x12\x16\n" +
 	"\x06tenant\x18\x03 \x01(\x06R\x06tenant\x121\n" +
-	"\arequest\x18\x04 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest2\xc2\x15\n" +
+	"\arequest\x18\x04 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest*\x97\x01\n" +
+	"\tOfferKind\x12\x1a\n" +
+	"\x16OFFER_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14OFFER_KIND_DUPLICATE\x10\x01\x12\x14\n" +
+	"\x10OFFER_KIND_SPILL\x10\x02\x12\x14\n" +
+	"\x10OFFER_KIND_DRAIN\x10\x03\x12\x13\n" +
+	"\x0fOFFER_KIND_SAVE\x10\x04\x12\x13\n" +
+	"\x0fOFFER_KIND_PASS\x10\x052\xc2\x15\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -3927,54 +3851,55 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_kvtier_v1_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
 var file_kvtier_v1_peers_proto_goTypes = []any{
-	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
-	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
-	(*GetReplicaStatusRequest)(nil),    // 2: kvtier.v1.GetReplicaStatusRequest
-	(*GetReplicaStatusResponse)(nil),   // 3: kvtier.v1.GetReplicaStatusResponse
-	(*AddressCheck)(nil),               // 4: kvtier.v1.AddressCheck
-	(*StateDigest)(nil),                // 5: kvtier.v1.StateDigest
-	(*GetHeldBlocksRequest)(nil),       // 6: kvtier.v1.GetHeldBlocksRequest
-	(*GetHeldBlocksResponse)(nil),      // 7: kvtier.v1.GetHeldBlocksResponse
-	(*GetMissingPartsRequest)(nil),     // 8: kvtier.v1.GetMissingPartsRequest
-	(*GetMissingPartsResponse)(nil),    // 9: kvtier.v1.GetMissingPartsResponse
-	(*PullBlocksRequest)(nil),          // 10: kvtier.v1.PullBlocksRequest
-	(*PullBlocksResponse)(nil),         // 11: kvtier.v1.PullBlocksResponse
-	(*OfferBlocksRequest)(nil),         // 12: kvtier.v1.OfferBlocksRequest
-	(*OfferedBlock)(nil),               // 13: kvtier.v1.OfferedBlock
-	(*OfferBlocksResponse)(nil),        // 14: kvtier.v1.OfferBlocksResponse
-	(*BlockSettings)(nil),              // 15: kvtier.v1.BlockSettings
-	(*MergeBlockSettingsRequest)(nil),  // 16: kvtier.v1.MergeBlockSettingsRequest
-	(*MergeBlockSettingsResponse)(nil), // 17: kvtier.v1.MergeBlockSettingsResponse
-	(*ProbeBandwidthRequest)(nil),      // 18: kvtier.v1.ProbeBandwidthRequest
-	(*ProbeBandwidthResponse)(nil),     // 19: kvtier.v1.ProbeBandwidthResponse
-	(*PutSessionHashesRequest)(nil),    // 20: kvtier.v1.PutSessionHashesRequest
-	(*PutSessionHashesResponse)(nil),   // 21: kvtier.v1.PutSessionHashesResponse
-	(*GetSessionHashesRequest)(nil),    // 22: kvtier.v1.GetSessionHashesRequest
-	(*GetSessionHashesResponse)(nil),   // 23: kvtier.v1.GetSessionHashesResponse
-	(*NotifyOwnerRequest)(nil),         // 24: kvtier.v1.NotifyOwnerRequest
-	(*NotifyOwnerResponse)(nil),        // 25: kvtier.v1.NotifyOwnerResponse
-	(*GetSessionUsageRequest)(nil),     // 26: kvtier.v1.GetSessionUsageRequest
-	(*GetSessionUsageResponse)(nil),    // 27: kvtier.v1.GetSessionUsageResponse
-	(*GetMigrationRequest)(nil),        // 28: kvtier.v1.GetMigrationRequest
-	(*GetNodeUsageRequest)(nil),        // 29: kvtier.v1.GetNodeUsageRequest
-	(*GetNodeUsageResponse)(nil),       // 30: kvtier.v1.GetNodeUsageResponse
-	(*EvacuateRequest)(nil),            // 31: kvtier.v1.EvacuateRequest
-	(*EvacuateResponse)(nil),           // 32: kvtier.v1.EvacuateResponse
-	(*GetPlanProgressRequest)(nil),     // 33: kvtier.v1.GetPlanProgressRequest
-	(*GetNodeStatusRequest)(nil),       // 34: kvtier.v1.GetNodeStatusRequest
-	(*ListInstancesRequest)(nil),       // 35: kvtier.v1.ListInstancesRequest
-	(*ListInstancesResponse)(nil),      // 36: kvtier.v1.ListInstancesResponse
-	(*ListLocalEnginesRequest)(nil),    // 37: kvtier.v1.ListLocalEnginesRequest
-	(*ListLocalEnginesResponse)(nil),   // 38: kvtier.v1.ListLocalEnginesResponse
-	(*EngineNamespaces)(nil),           // 39: kvtier.v1.EngineNamespaces
-	(*ResolveEventHashesRequest)(nil),  // 40: kvtier.v1.ResolveEventHashesRequest
-	(*ResolveEventHashesResponse)(nil), // 41: kvtier.v1.ResolveEventHashesResponse
-	(*SessionUsage)(nil),               // 42: kvtier.v1.SessionUsage
-	(*SharedRun)(nil),                  // 43: kvtier.v1.SharedRun
-	(*TierUse)(nil),                    // 44: kvtier.v1.TierUse
-	(*EvacuateTarget)(nil),             // 45: kvtier.v1.EvacuateTarget
+	(OfferKind)(0),                     // 0: kvtier.v1.OfferKind
+	(*ProposeRequest)(nil),             // 1: kvtier.v1.ProposeRequest
+	(*ProposeResponse)(nil),            // 2: kvtier.v1.ProposeResponse
+	(*GetReplicaStatusRequest)(nil),    // 3: kvtier.v1.GetReplicaStatusRequest
+	(*GetReplicaStatusResponse)(nil),   // 4: kvtier.v1.GetReplicaStatusResponse
+	(*AddressCheck)(nil),               // 5: kvtier.v1.AddressCheck
+	(*StateDigest)(nil),                // 6: kvtier.v1.StateDigest
+	(*GetHeldBlocksRequest)(nil),       // 7: kvtier.v1.GetHeldBlocksRequest
+	(*GetHeldBlocksResponse)(nil),      // 8: kvtier.v1.GetHeldBlocksResponse
+	(*GetMissingPartsRequest)(nil),     // 9: kvtier.v1.GetMissingPartsRequest
+	(*GetMissingPartsResponse)(nil),    // 10: kvtier.v1.GetMissingPartsResponse
+	(*PullBlocksRequest)(nil),          // 11: kvtier.v1.PullBlocksRequest
+	(*PullBlocksResponse)(nil),         // 12: kvtier.v1.PullBlocksResponse
+	(*OfferBlocksRequest)(nil),         // 13: kvtier.v1.OfferBlocksRequest
+	(*OfferedBlock)(nil),               // 14: kvtier.v1.OfferedBlock
+	(*OfferBlocksResponse)(nil),        // 15: kvtier.v1.OfferBlocksResponse
+	(*BlockSettings)(nil),              // 16: kvtier.v1.BlockSettings
+	(*MergeBlockSettingsRequest)(nil),  // 17: kvtier.v1.MergeBlockSettingsRequest
+	(*MergeBlockSettingsResponse)(nil), // 18: kvtier.v1.MergeBlockSettingsResponse
+	(*ProbeBandwidthRequest)(nil),      // 19: kvtier.v1.ProbeBandwidthRequest
+	(*ProbeBandwidthResponse)(nil),     // 20: kvtier.v1.ProbeBandwidthResponse
+	(*PutSessionHashesRequest)(nil),    // 21: kvtier.v1.PutSessionHashesRequest
+	(*PutSessionHashesResponse)(nil),   // 22: kvtier.v1.PutSessionHashesResponse
+	(*GetSessionHashesRequest)(nil),    // 23: kvtier.v1.GetSessionHashesRequest
+	(*GetSessionHashesResponse)(nil),   // 24: kvtier.v1.GetSessionHashesResponse
+	(*NotifyOwnerRequest)(nil),         // 25: kvtier.v1.NotifyOwnerRequest
+	(*NotifyOwnerResponse)(nil),        // 26: kvtier.v1.NotifyOwnerResponse
+	(*GetSessionUsageRequest)(nil),     // 27: kvtier.v1.GetSessionUsageRequest
+	(*GetSessionUsageResponse)(nil),    // 28: kvtier.v1.GetSessionUsageResponse
+	(*GetMigrationRequest)(nil),        // 29: kvtier.v1.GetMigrationRequest
+	(*GetNodeUsageRequest)(nil),        // 30: kvtier.v1.GetNodeUsageRequest
+	(*GetNodeUsageResponse)(nil),       // 31: kvtier.v1.GetNodeUsageResponse
+	(*EvacuateRequest)(nil),            // 32: kvtier.v1.EvacuateRequest
+	(*EvacuateResponse)(nil),           // 33: kvtier.v1.EvacuateResponse
+	(*GetPlanProgressRequest)(nil),     // 34: kvtier.v1.GetPlanProgressRequest
+	(*GetNodeStatusRequest)(nil),       // 35: kvtier.v1.GetNodeStatusRequest
+	(*ListInstancesRequest)(nil),       // 36: kvtier.v1.ListInstancesRequest
+	(*ListInstancesResponse)(nil),      // 37: kvtier.v1.ListInstancesResponse
+	(*ListLocalEnginesRequest)(nil),    // 38: kvtier.v1.ListLocalEnginesRequest
+	(*ListLocalEnginesResponse)(nil),   // 39: kvtier.v1.ListLocalEnginesResponse
+	(*EngineNamespaces)(nil),           // 40: kvtier.v1.EngineNamespaces
+	(*ResolveEventHashesRequest)(nil),  // 41: kvtier.v1.ResolveEventHashesRequest
+	(*ResolveEventHashesResponse)(nil), // 42: kvtier.v1.ResolveEventHashesResponse
+	(*SessionUsage)(nil),               // 43: kvtier.v1.SessionUsage
+	(*SharedRun)(nil),                  // 44: kvtier.v1.SharedRun
+	(*TierUse)(nil),                    // 45: kvtier.v1.TierUse
 	(*GetLocalPurgesRequest)(nil),      // 46: kvtier.v1.GetLocalPurgesRequest
 	(*GetLocalPurgesResponse)(nil),     // 47: kvtier.v1.GetLocalPurgesResponse
 	(*HintSessionRequest)(nil),         // 48: kvtier.v1.HintSessionRequest
@@ -4019,107 +3944,106 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ScrubPagesResponse)(nil),         // 87: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
-	5,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
+	6,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
 	56, // 1: kvtier.v1.GetHeldBlocksRequest.load_due_in:type_name -> google.protobuf.Duration
 	57, // 2: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
 	56, // 3: kvtier.v1.GetHeldBlocksResponse.load_wait:type_name -> google.protobuf.Duration
 	57, // 4: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
 	57, // 5: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	13, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
-	15, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
-	15, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	58, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	59, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	42, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	44, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	43, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	45, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	45, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	60, // 16: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
-	61, // 17: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	39, // 18: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
-	55, // 19: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
-	62, // 20: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	63, // 21: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	57, // 22: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	64, // 23: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	65, // 24: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	56, // 25: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	66, // 26: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	56, // 27: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
-	56, // 28: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
-	67, // 29: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
-	0,  // 30: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	2,  // 31: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	6,  // 32: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	8,  // 33: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	10, // 34: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	12, // 35: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	16, // 36: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	18, // 37: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	20, // 38: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	22, // 39: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	24, // 40: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	26, // 41: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	68, // 42: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	48, // 43: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	69, // 44: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	70, // 45: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	28, // 46: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	29, // 47: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	31, // 48: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	33, // 49: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	71, // 50: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	34, // 51: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	72, // 52: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	73, // 53: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	37, // 54: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	74, // 55: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	52, // 56: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
-	46, // 57: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	50, // 58: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	75, // 59: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	76, // 60: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	35, // 61: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	40, // 62: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 63: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 64: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	7,  // 65: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	9,  // 66: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	11, // 67: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	14, // 68: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	17, // 69: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	19, // 70: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	21, // 71: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	23, // 72: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	25, // 73: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	27, // 74: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	77, // 75: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	49, // 76: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	78, // 77: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	79, // 78: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	63, // 79: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	30, // 80: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	32, // 81: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	80, // 82: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	81, // 83: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	82, // 84: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	83, // 85: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	84, // 86: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	38, // 87: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	85, // 88: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	53, // 89: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
-	47, // 90: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	51, // 91: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	86, // 92: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	87, // 93: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	36, // 94: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	41, // 95: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	63, // [63:96] is the sub-list for method output_type
-	30, // [30:63] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	14, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
+	0,  // 7: kvtier.v1.OfferBlocksRequest.kind:type_name -> kvtier.v1.OfferKind
+	16, // 8: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
+	16, // 9: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	58, // 10: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	59, // 11: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	43, // 12: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	45, // 13: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	44, // 14: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	60, // 15: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
+	61, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	40, // 17: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
+	55, // 18: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
+	62, // 19: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	63, // 20: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	57, // 21: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	64, // 22: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	65, // 23: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	56, // 24: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	66, // 25: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	56, // 26: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
+	56, // 27: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
+	67, // 28: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
+	1,  // 29: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 30: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	7,  // 31: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	9,  // 32: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	11, // 33: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	13, // 34: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	17, // 35: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	19, // 36: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	21, // 37: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	23, // 38: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	25, // 39: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	27, // 40: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	68, // 41: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	48, // 42: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	69, // 43: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	70, // 44: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	29, // 45: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	30, // 46: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	32, // 47: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	34, // 48: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	71, // 49: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	35, // 50: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	72, // 51: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	73, // 52: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	38, // 53: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	74, // 54: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	52, // 55: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
+	46, // 56: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	50, // 57: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	75, // 58: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	76, // 59: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	36, // 60: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	41, // 61: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 62: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 63: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	8,  // 64: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	10, // 65: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	12, // 66: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	15, // 67: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	18, // 68: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	20, // 69: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	22, // 70: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	24, // 71: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	26, // 72: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	28, // 73: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	77, // 74: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	49, // 75: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	78, // 76: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	79, // 77: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	63, // 78: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	31, // 79: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	33, // 80: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	80, // 81: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	81, // 82: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	82, // 83: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	83, // 84: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	84, // 85: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	39, // 86: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	85, // 87: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	53, // 88: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
+	47, // 89: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	51, // 90: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	86, // 91: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	87, // 92: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	37, // 93: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	42, // 94: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	62, // [62:95] is the sub-list for method output_type
+	29, // [29:62] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -4137,13 +4061,14 @@ func file_kvtier_v1_peers_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   56,
+			NumEnums:      1,
+			NumMessages:   55,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_kvtier_v1_peers_proto_goTypes,
 		DependencyIndexes: file_kvtier_v1_peers_proto_depIdxs,
+		EnumInfos:         file_kvtier_v1_peers_proto_enumTypes,
 		MessageInfos:      file_kvtier_v1_peers_proto_msgTypes,
 	}.Build()
 	File_kvtier_v1_peers_proto = out.File

@@ -228,6 +228,8 @@ const (
 	ErrorCode_ERROR_CODE_FROZEN ErrorCode = 17
 	// Another node owns the session; the message names it.
 	ErrorCode_ERROR_CODE_MOVED ErrorCode = 18
+	// A node cannot take the namespace's blocks, or must not get them, so a retry would fail too.
+	ErrorCode_ERROR_CODE_REFUSED ErrorCode = 19
 )
 
 // Enum value maps for ErrorCode.
@@ -252,6 +254,7 @@ var (
 		16: "ERROR_CODE_IO",
 		17: "ERROR_CODE_FROZEN",
 		18: "ERROR_CODE_MOVED",
+		19: "ERROR_CODE_REFUSED",
 	}
 	ErrorCode_value = map[string]int32{
 		"ERROR_CODE_UNSPECIFIED":        0,
@@ -273,6 +276,7 @@ var (
 		"ERROR_CODE_IO":                 16,
 		"ERROR_CODE_FROZEN":             17,
 		"ERROR_CODE_MOVED":              18,
+		"ERROR_CODE_REFUSED":            19,
 	}
 )
 
@@ -915,7 +919,7 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\x10REASON_CANCELLED\x10\v\x12\x1b\n" +
 	"\x17REASON_ATTACHMENT_ENDED\x10\f\x12\x16\n" +
 	"\x12REASON_UNREACHABLE\x10\r\x12\x13\n" +
-	"\x0fREASON_TOO_SLOW\x10\x0e*\xfb\x03\n" +
+	"\x0fREASON_TOO_SLOW\x10\x0e*\x93\x04\n" +
 	"\tErrorCode\x12\x1a\n" +
 	"\x16ERROR_CODE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14ERROR_CODE_NOT_FOUND\x10\x01\x12\x17\n" +
@@ -936,7 +940,8 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\x1cERROR_CODE_IDENTITY_MISMATCH\x10\x0f\x12\x11\n" +
 	"\rERROR_CODE_IO\x10\x10\x12\x15\n" +
 	"\x11ERROR_CODE_FROZEN\x10\x11\x12\x14\n" +
-	"\x10ERROR_CODE_MOVED\x10\x12B3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
+	"\x10ERROR_CODE_MOVED\x10\x12\x12\x16\n" +
+	"\x12ERROR_CODE_REFUSED\x10\x13B3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
 
 var (
 	file_kvtier_v1_types_proto_rawDescOnce sync.Once

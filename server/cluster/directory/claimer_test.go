@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -89,7 +90,10 @@ func startClaimer(
 	t.Helper()
 	c, err := NewClaimer(ClaimerConfig{
 		Directory: tc.node(id), Inventory: inventory,
-		Self: &kvtierv1.JoinNode{Node: id[:], Incarnation: incarnation, Name: "n", PeerAddress: "127.0.0.1:1"},
+		Self: &kvtierv1.JoinNode{
+			Node: id[:], Incarnation: incarnation, Name: "n", PeerAddress: "127.0.0.1:1",
+			Release: uint32(release.Current),
+		},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -315,7 +319,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		}
 
 		// A node joins and claims a block. It is then marked down and its claims are dropped.
-		self := &kvtierv1.JoinNode{Node: other[:], Incarnation: 1}
+		self := &kvtierv1.JoinNode{Node: other[:], Incarnation: 1, Release: uint32(release.Current)}
 		tc.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}},
 			5*time.Second)
 		const keySpace = 1000

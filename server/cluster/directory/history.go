@@ -22,7 +22,7 @@ import (
 // elect a leader that lacks committed entries. Raft would make the intact replicas discard those too. So a replica
 // compares each request with what it has applied, and stops for good if the two contradict each other. See ADR 47.
 
-// Both of these end together with the log. Release 0.4 keeps them, but ignores them.
+// Both of these end together with the log.
 const (
 	appliedKey     = "Applied"  // an entryID in the stable store; see replica.saveApplied
 	divergenceFile = "diverged" // exists once the replica has diverged, and holds the proof as text

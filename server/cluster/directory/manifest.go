@@ -12,12 +12,12 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
-	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/internal/release"
 )
 
 const (
 	manifestFile   = "manifest.json"
-	manifestFormat = 1
+	manifestFormat = release.First // a format has the number of the release that introduced it
 )
 
 // manifest holds a replica's small, rarely changing state in one checksummed file: the list of log
@@ -36,7 +36,7 @@ type manifest struct {
 
 // manifestRecord is the JSON form of the manifest. Its maps and slices are immutable.
 type manifestRecord struct {
-	Format    int                   `json:"format"`
+	Format    release.Version       `json:"format"`
 	Log       types.PersistentState `json:"log"`
 	Stable    map[string][]byte     `json:"stable"`
 	Snapshots []raft.SnapshotMeta   `json:"snapshots"` // newest first
@@ -61,9 +61,9 @@ func readManifest(dir string) (*manifest, error) {
 	if err := atomicfile.ReadJSON(m.path, &m.record); err != nil {
 		return nil, err
 	}
-	if m.record.Format != manifestFormat {
-		return nil, fmt.Errorf("%s has format %d, this version reads %d: %w",
-			m.path, m.record.Format, manifestFormat, paging.ErrIncompatible)
+	const remedy = "empty the node's data directory"
+	if err := release.CheckReadable(m.path, m.record.Format, remedy); err != nil {
+		return nil, err
 	}
 	return m, nil
 }

@@ -31,25 +31,25 @@ type Introduction struct {
 	Gossip  string     // its gossip address, host:port; empty while it starts
 	Founder string     // peer address of the node that may create its cluster; see package discovery
 
-	HasLeader bool // the node's cluster works, and has not yielded to a recovered one; always false from release 0.4
+	HasLeader bool // the node's cluster works, and has not yielded to a recovered one
 }
 
-// hasLeaderText is sent in the place of Founder for HasLeader. A member of a cluster has no founder, and release 0.4
-// ignores that field of its introduction, whereas it would reject a further one.
-const hasLeaderText = "has leader"
+// flagHasLeader is the bit of Introduction.HasLeader in an introduction's byte of flags.
+const flagHasLeader = 1
 
-// encode serializes Cluster, Gossip and Founder, each with a one-byte length, and appends a
-// checksum. Node is not included, because the handshake carries it.
+// encode serializes Cluster, Gossip and Founder, each with a one-byte length, and appends a byte of flags
+// and a checksum. Node is not included, because the handshake carries it.
 func (intro *Introduction) encode() []byte {
-	founder := intro.Founder
-	if intro.HasLeader {
-		founder = hasLeaderText
-	}
-
 	var b []byte
-	for _, s := range []string{intro.Cluster, intro.Gossip, founder} {
+	for _, s := range []string{intro.Cluster, intro.Gossip, intro.Founder} {
 		b = append(append(b, byte(len(s))), s...)
 	}
+
+	var flags byte
+	if intro.HasLeader {
+		flags |= flagHasLeader
+	}
+	b = append(b, flags)
 	return binary.LittleEndian.AppendUint64(b, paging.Checksum(b))
 }
 
@@ -69,16 +69,15 @@ func readIntroduction(r io.Reader) (intro Introduction, err error) {
 		*s = string(text)
 	}
 
-	var sum [8]byte
-	if _, err := io.ReadFull(r, sum[:]); err != nil {
+	var tail [1 + 8]byte
+	if _, err := io.ReadFull(r, tail[:]); err != nil {
 		return intro, err
 	}
-	if binary.LittleEndian.Uint64(sum[:]) != paging.Checksum(encoded) {
+	flags, sum := tail[0], binary.LittleEndian.Uint64(tail[1:])
+	if sum != paging.Checksum(append(encoded, flags)) {
 		return intro, errBadHandshake
 	}
-	if intro.Founder == hasLeaderText {
-		intro.Founder, intro.HasLeader = "", true
-	}
+	intro.HasLeader = flags&flagHasLeader != 0
 	return intro, nil
 }
 

@@ -19,6 +19,8 @@ func TestFrozenFormats(t *testing.T) {
 	frozen.Codec(t, "welcome", w, w.encode(), fromBytes(readWelcome))
 	intro := Introduction{Cluster: "c", Gossip: "g:1", Founder: "f:2"}
 	frozen.Codec(t, "introduction", intro, intro.encode(), fromBytes(readIntroduction))
+	intro = Introduction{Cluster: "c", Gossip: "g:1", HasLeader: true}
+	frozen.Codec(t, "introduction with a leader", intro, intro.encode(), fromBytes(readIntroduction))
 
 	frozen.Text(t, "kinds", fmt.Sprintf("%d", []Kind{Raft, Control, Bulk, discover, RPC, Probe}))
 	frozen.Text(t, "refusals", fmt.Sprintf("%d",

@@ -2,7 +2,7 @@ package transport
 
 import "time"
 
-// Urgency says how a source should rank a request. Release 0.4 neither sends nor reads it.
+// Urgency says how a source should rank a request.
 type Urgency struct {
 	IsAwaited bool      // an engine is waiting for the pages
 	Due       time.Time // as in tier.Load; zero if the pages belong to no load

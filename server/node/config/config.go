@@ -104,7 +104,6 @@ type Config struct {
 
 	// Observability. The log settings are for the program that creates the logger.
 	OTLPEndpoint string `yaml:"otlp-endpoint"`
-	PrefillRate  int    `yaml:"prefill-rate"` // ignored; a configuration of 0.4 may have it
 	Pprof        bool   `yaml:"pprof"`
 	LogLevel     string `yaml:"log-level"`
 	LogFormat    string `yaml:"log-format"`

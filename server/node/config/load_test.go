@@ -158,6 +158,8 @@ func TestConfigErrors(t *testing.T) {
 		{name: "invalid size", args: []string{"--ram", "lots"}, want: []string{`ram: size "lots"`}},
 		{name: "invalid duration", env: []string{"KVTIER_FLUSH_AFTER=5"},
 			want: []string{"flush-after", "is not a duration"}},
+		{name: "removed key", yaml: "prefill-rate: 1000\n", want: []string{"prefill-rate"}},
+		{name: "removed variable", env: []string{"KVTIER_PREFILL_RATE=1000"}, want: []string{"KVTIER_PREFILL_RATE"}},
 		{name: "list for a scalar", yaml: "ram: [1GiB]\n", want: []string{"ram: want one value"}},
 		{name: "not a mapping", yaml: "- ram\n", want: []string{"want a mapping of"}},
 		{name: "two documents", yaml: "ram: 1GiB\n---\nram: 2GiB\n", want: []string{"more than one document"}},

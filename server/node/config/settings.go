@@ -119,8 +119,6 @@ func (c *Config) Settings() (all []Setting) {
 	f.StringVar(&c.LogFormat, "log-format", c.LogFormat, "log `format`: text or json")
 	f.StringVar(&c.OTLPEndpoint, "otlp-endpoint", c.OTLPEndpoint,
 		"`host:port` of an OpenTelemetry gRPC collector (default: no tracing)")
-	f.IntVar(&c.PrefillRate, "prefill-rate", c.PrefillRate,
-		"deprecated and ignored, because savings are shown only in `tokens`")
 	f.BoolVar(&c.Pprof, "pprof", c.Pprof,
 		"serve Go profiles to operators at /debug/pprof/ on --http-listen and --https-listen")
 

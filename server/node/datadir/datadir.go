@@ -39,7 +39,8 @@ const (
 // SocketLockSuffix is appended to a socket's path to name its lock file.
 const SocketLockSuffix = ".lock"
 
-const identityFormat = 1
+// identityFormat stands for the whole data directory. A format has the number of the release that introduced it.
+const identityFormat = release.First
 
 // Identity identifies one run of a node.
 type Identity struct {
@@ -51,9 +52,9 @@ type Identity struct {
 
 // identityRecord is the JSON form of IdentityFile.
 type identityRecord struct {
-	Format      int    `json:"format"`
-	Node        string `json:"node"`
-	Incarnation uint64 `json:"incarnation"`
+	Format      release.Version `json:"format"`
+	Node        string          `json:"node"`
+	Incarnation uint64          `json:"incarnation"`
 
 	ClusterVersion release.Version `json:"cluster_version,omitempty"`
 }
@@ -190,14 +191,15 @@ func readIdentity(dir string) (Identity, error) {
 	if err := readRecord(dir, IdentityFile, &r); err != nil {
 		return Identity{}, err
 	}
+	what := "data directory " + dir
+	const remedy = "it was not modified; empty it, which discards the node's cache and sessions, or choose another"
+	if err := release.CheckReadable(what, r.Format, remedy); err != nil {
+		return Identity{}, err
+	}
 	if r.ClusterVersion != 0 {
-		if err := release.Supported().Check("data directory "+dir, r.ClusterVersion); err != nil {
+		if err := release.Supported().Check(what, r.ClusterVersion); err != nil {
 			return Identity{}, err
 		}
-	}
-	if r.Format != identityFormat {
-		return Identity{}, fmt.Errorf("%s has format %d, this version reads %d: %w",
-			path, r.Format, identityFormat, paging.ErrIncompatible)
 	}
 
 	node, err := hex.DecodeString(r.Node)

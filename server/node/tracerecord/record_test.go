@@ -267,7 +267,6 @@ func TestSaysWhatItMissed(t *testing.T) {
 		requests int
 		want     string
 	}{
-		"0.3":  {func(*testCluster, int) error { return paging.ErrIncompatible }, 0, "b false it runs kvtier 0.3"},
 		"down": {func(*testCluster, int) error { return errLost }, 0, "b false lost"},
 		"lost responses": {func(_ *testCluster, poll int) error {
 			if poll > 1 && poll < 5 {

@@ -11,7 +11,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -32,10 +31,7 @@ const (
 	maxPollsPerRound = 32
 )
 
-var (
-	errStreamEnded = errors.New("it has restarted, or was not polled in time")
-	errOldRelease  = errors.New("it runs kvtier 0.3; upgrade it")
-)
+var errStreamEnded = errors.New("it has restarted, or was not polled in time")
 
 // source is what a recording knows about one node.
 type source struct {
@@ -68,9 +64,6 @@ func (s *source) poll(ctx context.Context, key []byte, selector *kvtierv1.Namesp
 	for range maxPollsPerRound {
 		req := &kvtierv1.PollTraceRequest{Key: key, Selector: selector, Stream: s.latest.GetStream(), Offset: s.offset}
 		resp, err := s.Poll(ctx, req)
-		if errors.Is(err, paging.ErrIncompatible) {
-			err = errOldRelease
-		}
 		if err != nil {
 			s.err = err
 			return calls

@@ -189,22 +189,6 @@ func setGroupAccess(parent, entry *os.File, permissions fs.FileMode) {
 	}
 }
 
-// correctAccess applies setGroupAccess to an existing entry of the root, which releases up to 0.4 left readable by
-// the node's group. That protects everything below it too. The caller's own operation reports any error.
-func (d *directory) correctAccess(name string, permissions fs.FileMode) {
-	if name = path.Clean(name); path.Dir(name) != "." || !fs.ValidPath(name) {
-		return
-	}
-	_ = d.inParent(name, false /* create */, func(root *os.File, base string) error {
-		entry, err := openAt(root, base, unix.O_RDONLY)
-		if err != nil {
-			return err
-		}
-		setGroupAccess(root, entry, permissions)
-		return entry.Close()
-	})
-}
-
 // inParent calls f with the directory that holds an object.
 func (d *directory) inParent(name string, create bool, f func(dir *os.File, base string) error) error {
 	dir, err := d.openDir(path.Dir(name), create)
@@ -230,7 +214,6 @@ func (d *directory) Get(ctx context.Context, name string, offset, length int64) 
 		}
 		defer file.Close()
 
-		d.correctAccess(name, 0o060)
 		close(opened)
 		buffer := readBuffers.Get().(*[readBufferBytes]byte)
 		defer readBuffers.Put(buffer)
@@ -335,9 +318,6 @@ func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) e
 		var subdirs []string
 		next := pending[0]
 		err := d.do(ctx, func() (err error) {
-			if next == dir {
-				d.correctAccess(dir, 0o070)
-			}
 			objects, subdirs, err = d.readDir(next)
 
 			// A listing of the root may be of a prefix that belongs to someone else.

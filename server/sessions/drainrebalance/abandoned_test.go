@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // createEvicted creates a session of n blocks, of which only the first is stored.
@@ -72,13 +71,6 @@ func TestPlansDoNotReadAbandonedSessions(t *testing.T) {
 			}
 		}
 
-		// Release 0.4 names no window, and expects the sizes of all sessions.
-		before := tc.readHashes()
-		_, err := source.runner.localUsage(t.Context(), &kvtierv1.GetNodeUsageRequest{})
-		if read := tc.readHashes() - before; err != nil || read != allHashes/2 {
-			t.Errorf("without a window: read %d hashes, want %d: %v", read, allHashes/2, err)
-		}
-
 		others[0].waitForPlanState(others[0].startDrain(source, opts), planDone)
 		for _, m := range others {
 			if n := len(others[0].runner.sessionsOf(m.ID)); n < abandoned/2 {
@@ -86,19 +78,4 @@ func TestPlansDoNotReadAbandonedSessions(t *testing.T) {
 			}
 		}
 	})
-}
-
-// Release 0.4 assumes that the sessions which it had no time to read are in RAM.
-func TestSessionBytesAreLimitedToStoredBytes(t *testing.T) {
-	var node placement.NodeUsage
-	decodeUsage(&node, &kvtierv1.GetNodeUsageResponse{
-		SpilledBytes: 5,
-		Tiers: []*kvtierv1.TierUse{
-			{Tier: kvtierv1.Tier_TIER_RAM, UsedBytes: 10, SessionBytes: 1 << 40},
-			{Tier: kvtierv1.Tier_TIER_NVME, UsedBytes: 20},
-		},
-	})
-	if node.SessionBytes != 35 {
-		t.Errorf("got %d session bytes, want 35", node.SessionBytes)
-	}
 }

@@ -70,7 +70,6 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		m := &p.Migrations[i]
 		out.Steps = append(out.Steps, &kvtierv1.PlannedStep{
 			Step: &kvtierv1.PlanStep{
-				Kind:      migrationKind,
 				Session:   string(m.Session),
 				Epoch:     uint64(m.Epoch),
 				From:      bytes.Clone(m.From[:]),

@@ -102,8 +102,7 @@ const (
 	planDone    = kvtierv1.PlanState_PLAN_STATE_DONE
 	planFailed  = kvtierv1.PlanState_PLAN_STATE_FAILED
 
-	drainKind     = kvtierv1.PlanKind_PLAN_KIND_DRAIN
-	migrationKind = kvtierv1.StepKind_STEP_KIND_MOVE
+	drainKind = kvtierv1.PlanKind_PLAN_KIND_DRAIN
 
 	stepPending = kvtierv1.StepState_STEP_STATE_PENDING
 	stepRunning = kvtierv1.StepState_STEP_STATE_RUNNING
@@ -149,7 +148,7 @@ func decideSteps(p *dirstate.Plan, obs *observation) (d decision) {
 	unfinished, pauseReason := 0, ""
 	var startable []int
 	for i, step := range p.GetSteps() {
-		if step.GetKind() != migrationKind || dirstate.StepEnded(step) {
+		if dirstate.StepEnded(step) {
 			continue
 		}
 

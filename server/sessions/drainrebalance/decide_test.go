@@ -22,7 +22,7 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 	from := ids.NodeID{1}
 	to := ids.NodeID{2}
 	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: planRunning, Steps: []*kvtierv1.PlanStep{
-		{Kind: migrationKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
+		{Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
 
 	current := ownership{owner: from, epoch: 3}
@@ -47,7 +47,6 @@ func TestLastMigrationFails(t *testing.T) {
 	from := ids.NodeID{1}
 	to := ids.NodeID{2}
 	step := &kvtierv1.PlanStep{
-		Kind:    migrationKind,
 		Session: "t/s",
 		Epoch:   3,
 		From:    from[:],
@@ -85,7 +84,7 @@ func TestMigrationWhoseTargetIsDown(t *testing.T) {
 	from := ids.NodeID{1}
 	to := ids.NodeID{2}
 	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: planRunning, Steps: []*kvtierv1.PlanStep{
-		{Kind: migrationKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
+		{Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
 
 	wantByDowntime := map[time.Duration]kvtierv1.StepState{time.Second: stepPending, nodeDownTimeout: stepFailed}

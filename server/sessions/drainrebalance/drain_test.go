@@ -367,7 +367,7 @@ func TestTargetDiesDuringDrain(t *testing.T) {
 		// from.
 		var victim *testNode
 		for _, s := range otherNodes[0].runner.plan(id).GetSteps() {
-			if to := tc.Nodes[s.GetTo()[0]-1]; s.GetKind() == migrationKind && to != tc.Leader() &&
+			if to := tc.Nodes[s.GetTo()[0]-1]; to != tc.Leader() &&
 				to != otherNodes[0] {
 				victim = to
 			}
@@ -488,8 +488,7 @@ func TestTargetLeavesShortlyBeforeTheDeadline(t *testing.T) {
 	}
 }
 
-// A command of release 0.3 may still send drop_cold. Its drain succeeds, and moves the cold blocks too.
-func TestDropColdIsIgnored(t *testing.T) {
+func TestDrainMovesColdBlocksToo(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
@@ -497,7 +496,7 @@ func TestDropColdIsIgnored(t *testing.T) {
 		drained.put(5, 50)
 		time.Sleep(10 * time.Second)
 		writeTestChains(drained, otherNodes[0])
-		options := &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}
+		options := &kvtierv1.PlanOptions{HotWindowMs: 5000}
 		otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, options), planDone)
 		checkDrained(t, tc, drained)
 		if n := otherNodes[0].fetch(5, 50); n != 50 {
@@ -633,7 +632,7 @@ func TestRebalance(t *testing.T) {
 		// its copies of the migrated blocks as unreplicated and so still looks overloaded.
 		tc.Eventually(time.Second, "the source to see the targets' claims", func() bool {
 			usage, _ := overloaded.runner.localUsage(t.Context(), nil)
-			unreplicated := int(usage.GetUnreplicatedHotBytes()+usage.GetUnreplicatedColdBytes()) / pageBytes
+			unreplicated := int(usage.GetUnreplicatedBytes()) / pageBytes
 
 			// Only its remaining sessions and the closed one stay unreplicated.
 			return unreplicated == 20*(len(overloaded.runner.sessionsOf(overloaded.ID))+1)
@@ -840,7 +839,7 @@ func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 		}
 
 		id, err := target.runner.Apply(t.Context(), []*kvtierv1.PlanStep{{
-			Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: "t/a", Epoch: 1, From: drained.ID[:], To: target.ID[:],
+			Session: "t/a", Epoch: 1, From: drained.ID[:], To: target.ID[:],
 		}}, nil, "operator")
 		if err != nil {
 			t.Fatal(err)

@@ -112,7 +112,7 @@ func (d *driver) abortMigrations(p *dirstate.Plan) {
 
 	// Ending a plan marks its unfinished steps as skipped.
 	for _, step := range p.GetSteps() {
-		if step.GetKind() != migrationKind || step.GetState() != stepSkipped {
+		if step.GetState() != stepSkipped {
 			continue
 		}
 		if err := d.abortMigration(step); err != nil && !errors.Is(err, paging.ErrNotFound) {
@@ -259,7 +259,7 @@ func (d *driver) describeRemaining(ctx context.Context, p *dirstate.Plan, end *k
 
 	data := "an unknown amount of unreplicated data (the node is not responding)"
 	if usage, err := d.r.getNodeUsage(ctx, node, defaultHotWindow); err == nil {
-		end.RemainingBytes = usage.GetUnreplicatedHotBytes() + usage.GetUnreplicatedColdBytes()
+		end.RemainingBytes = usage.GetUnreplicatedBytes()
 		data = units.FormatBytes(int64(end.GetRemainingBytes())) + " that no other node holds"
 	}
 	end.Reason += fmt.Sprintf("; left: %s, and %s", units.Count(n.owned+n.staying, "session"), data)
@@ -313,7 +313,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 	timedOut := map[ids.NodeID]bool{}
 	unfinished := false
 	for i, step := range p.GetSteps() {
-		if step.GetKind() != migrationKind || dirstate.StepEnded(step) {
+		if dirstate.StepEnded(step) {
 			continue
 		}
 
@@ -504,7 +504,7 @@ func (d *driver) recordRouteFailure(p *dirstate.Plan, rt route, err error) (out 
 	}
 
 	for i, step := range p.GetSteps() {
-		if step.GetKind() == migrationKind && step.GetState() == stepPending && routeOf(step) == rt {
+		if step.GetState() == stepPending && routeOf(step) == rt {
 			out = append(out, &kvtierv1.StepResult{
 				Step:   uint32(i),
 				State:  stepFailed,
@@ -531,7 +531,7 @@ func (d *driver) stepTimeout(p *dirstate.Plan) time.Duration {
 func (d *driver) madeProgress(p *dirstate.Plan) bool {
 	migratedSessions := int64(p.GetMigratedSessions())
 	for _, step := range p.GetSteps() {
-		if step.GetKind() == migrationKind && step.GetState() == stepDone {
+		if step.GetState() == stepDone {
 			migratedSessions++
 		}
 	}
@@ -638,9 +638,6 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 	var migratedBytes uint64 // in this round
 	live := &kvtierv1.PlanProgress{Activity: dec.status}
 	for i, step := range p.GetSteps() {
-		if step.GetKind() != migrationKind {
-			continue
-		}
 		live.Bytes += step.GetBytes()
 		if dirstate.StepEnded(step) {
 			migratedBytes += step.GetDoneBytes()

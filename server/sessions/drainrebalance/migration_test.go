@@ -65,7 +65,6 @@ func TestMigrationConcurrency(t *testing.T) {
 		p := &dirstate.Plan{Kind: c.kind, Node: from[:], State: planRunning, Options: c.options}
 		for i, bytes := range c.bytes {
 			p.Steps = append(p.Steps, &kvtierv1.PlanStep{
-				Kind:    migrationKind,
 				Session: fmt.Sprint("t/", i),
 				Epoch:   1,
 				From:    from[:],
@@ -152,7 +151,7 @@ func TestDrainWithUnreachableTarget(t *testing.T) {
 		id := leader.startDrain(drained, nil)
 		if !slices.ContainsFunc(leader.runner.plan(id).GetSteps(),
 			func(s *kvtierv1.PlanStep) bool {
-				return s.GetKind() == migrationKind && toNodeID(s.GetTo()) == otherNodes[0].ID
+				return toNodeID(s.GetTo()) == otherNodes[0].ID
 			}) {
 			t.Fatal("no step uses the unreachable target")
 		}

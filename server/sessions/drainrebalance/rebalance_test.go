@@ -125,7 +125,7 @@ func TestRebalanceIsCancelledDuringFailover(t *testing.T) {
 			})
 			return found
 		}
-		step := &kvtierv1.PlanStep{Kind: migrationKind, Session: "t/s", From: source.ID[:], To: target.ID[:], Epoch: 1}
+		step := &kvtierv1.PlanStep{Session: "t/s", From: source.ID[:], To: target.ID[:], Epoch: 1}
 		id, err := source.runner.Apply(t.Context(), []*kvtierv1.PlanStep{step}, throttledOptions, "operator")
 		if err != nil {
 			t.Fatal(err)
@@ -232,7 +232,6 @@ func TestDriverIgnoresItsEarlierMigration(t *testing.T) {
 		current, _ := leader.runner.session("t/a")
 		id, err := leader.runner.Apply(t.Context(), []*kvtierv1.PlanStep{
 			{
-				Kind:    migrationKind,
 				Session: "t/a",
 				Epoch:   current.epoch,
 				From:    otherNodes[0].ID[:],

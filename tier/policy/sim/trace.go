@@ -26,9 +26,8 @@ type Request struct {
 	BlockTokens  int64    `json:"block_tokens"` // 0 if the trace does not state it
 	InSeconds    bool     `json:"-"`            // Timestamp was converted from seconds
 
-	Recording     *Recording `json:"-"` // nil unless a node of release 0.4 or later has recorded the line
-	IsFromOneNode bool       `json:"-"` // a node of release 0.3 has recorded it
-	Details       *Details   `json:"-"` // optional; only ReplayCluster reads it
+	Recording *Recording `json:"-"` // nil unless a node has recorded the line
+	Details   *Details   `json:"-"` // optional; only ReplayCluster reads it
 
 	session string // as JSON; empty if the trace names none
 	parent  string // the session that the request continues, if each turn has its own name
@@ -104,7 +103,6 @@ func parseRequest(text []byte) (Request, error) {
 		ConversationID *json.RawMessage `json:"conversation_id"`
 		Delay          *float64         `json:"delay"`
 		BlockSize      int64            `json:"block_size"`
-		Tenant         *json.RawMessage `json:"tenant"`
 		SpanBytes      *json.RawMessage `json:"span_bytes"`
 	}
 	line.InputTokens, line.Timestamp = -1, math.NaN() // unchanged if they are absent
@@ -128,7 +126,6 @@ func parseRequest(text []byte) (Request, error) {
 			return Request{}, err
 		}
 	}
-	r.IsFromOneNode = r.Recording == nil && line.Tenant != nil && r.BlockTokens > 0
 
 	r.BlockTokens = cmp.Or(r.BlockTokens, line.BlockSize)
 	if name := cmp.Or(line.SessionID, line.ConversationID, line.Session, line.ChatID); name != nil {

@@ -32,6 +32,7 @@ from kvtier.errors import (
     NoSpaceError,
     NotFoundError,
     OverQuotaError,
+    RefusedError,
     StorageError,
     UnavailableError,
     UnknownAttachmentError,
@@ -71,7 +72,7 @@ from kvtier.types import (
 
 logging.getLogger("kvtier").addHandler(logging.NullHandler())
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "Admission",
@@ -106,6 +107,7 @@ __all__ = [
     "Pool",
     "Prefix",
     "Reason",
+    "RefusedError",
     "Reservation",
     "RetainMode",
     "Retention",

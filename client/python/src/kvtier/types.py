@@ -15,8 +15,8 @@ from kvtier.errors import InvalidError
 from kvtier.v1 import pages_pb2, types_pb2
 
 # This release and the one before it, as 256 times the major number plus the minor number.
-PROTOCOL_VERSION = 5
-PREVIOUS_PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 6
+PREVIOUS_PROTOCOL_VERSION = 6
 BLOCK_HASH_BYTES = 32
 MAX_CALL_BLOCKS = 1 << 20
 MAX_CALL_PAGES = 1 << 24  # blocks times parts

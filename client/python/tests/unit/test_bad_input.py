@@ -63,7 +63,6 @@ def test_arrays_round_trip_with_dtype(shared_node: Node) -> None:
     [
         ({}, "", "/tmp/kvtier-{uid}/kvtier.sock"),
         ({"KVTIER_SOCKET": "/proc/none"}, "", "/proc/none"),
-        # Wherever a node of release 0.1 can start, the path is the same as then.
         ({"XDG_RUNTIME_DIR": "{own}", "TMPDIR": "{own}"}, "", "{own}/kvtier/kvtier.sock"),
         ({"XDG_RUNTIME_DIR": "{own}/not/yet"}, "", "{own}/not/yet/kvtier/kvtier.sock"),
         ({"TMPDIR": "{longest}"}, "", "{longest}/kvtier-{uid}/kvtier.sock"),

@@ -263,13 +263,9 @@ func printBlock(out *cli.Output, b *kvtierv1.BlockInfo, pages []*kvtierv1.PageIn
 	fmt.Fprintln(out.W)
 	var rows [][]string
 	for _, p := range pages {
-		rank := fmt.Sprint(p.Rank)
-		if p.RankReason == "" { // from a node of release 0.4
-			rank = "unknown"
-		}
 		rows = append(rows, []string{
-			fmt.Sprint(p.Part), p.PartName, enumName(p.Tier), rank, p.RankReason, units.FormatBytes(int64(p.Bytes)),
-			fmt.Sprintf("%016x", p.Checksum), p.Location, p.Verdict,
+			fmt.Sprint(p.Part), p.PartName, enumName(p.Tier), fmt.Sprint(p.Rank), p.RankReason,
+			units.FormatBytes(int64(p.Bytes)), fmt.Sprintf("%016x", p.Checksum), p.Location, p.Verdict,
 		})
 	}
 	return out.Table(strings.Fields("part name tier rank reason bytes checksum location verdict"), rows)

@@ -309,21 +309,14 @@ func printProposal(out *cli.Output, p *kvtierv1.PlanProposal, nodes nodeList) {
 	var rows [][]string
 	for _, planned := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
 		s := planned.Step
-		rows = append(
-			rows,
-			[]string{
-				enumName(s.Kind),
-				cmp.Or(s.Session, "-"),
-				nodes.displayName(s.From),
-				nodes.displayName(s.To),
-				units.FormatBytes(int64(s.Bytes)),
-				s.Rationale,
-			},
-		)
+		rows = append(rows, []string{
+			s.Session, nodes.displayName(s.From), nodes.displayName(s.To),
+			units.FormatBytes(int64(s.Bytes)), s.Rationale,
+		})
 	}
 
 	if len(rows) > 0 {
-		_ = out.Table([]string{"step", "session", "from", "to", "bytes", "reason"}, rows) // best effort
+		_ = out.Table([]string{"session", "from", "to", "bytes", "reason"}, rows) // best effort
 	}
 	if n := len(p.Steps) - maxShownSteps; n > 0 {
 		fmt.Fprintf(out.W, "and %d more steps\n", n)

@@ -73,7 +73,6 @@ func TestReportPlanResult(t *testing.T) {
 
 func TestProposalRoundTripsThroughFile(t *testing.T) {
 	step := &kvtierv1.PlanStep{
-		Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
 		Session:   "t/s",
 		Epoch:     3,
 		From:      bytes.Repeat([]byte{1}, 16),

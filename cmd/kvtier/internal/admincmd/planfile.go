@@ -31,21 +31,14 @@ type planFile struct {
 	Unplaced         []planUnplaced  `yaml:"unplaced,omitempty"`
 }
 
-// planTiers is a number of bytes per tier.
-type planTiers struct {
-	HBM  int64 `yaml:"hbm,omitempty"`
-	RAM  int64 `yaml:"ram,omitempty"`
-	NVMe int64 `yaml:"nvme,omitempty"`
-}
-
 // planMigration is the migration of one session.
 type planMigration struct {
-	Session     string    `yaml:"session"`
-	From        string    `yaml:"from"`
-	To          string    `yaml:"to"`
-	Epoch       uint64    `yaml:"epoch"` // the session's ownership counter when the plan was made
-	TargetTiers planTiers `yaml:"target_tiers,flow"`
-	Reason      string    `yaml:"reason,omitempty"`
+	Session string `yaml:"session"`
+	From    string `yaml:"from"`
+	To      string `yaml:"to"`
+	Epoch   uint64 `yaml:"epoch"` // the session's ownership counter when the plan was made
+	Bytes   int64  `yaml:"bytes"`
+	Reason  string `yaml:"reason,omitempty"`
 }
 
 // planUnplaced is data for which no target node was found. It is informational.
@@ -69,12 +62,12 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 
 	for _, m := range p.Migrations {
 		f.Migrations = append(f.Migrations, planMigration{
-			Session:     string(m.Session),
-			From:        nodes.label(m.From),
-			To:          nodes.label(m.To),
-			Epoch:       uint64(m.Epoch),
-			TargetTiers: planTiers{RAM: m.Bytes},
-			Reason:      m.Reason,
+			Session: string(m.Session),
+			From:    nodes.label(m.From),
+			To:      nodes.label(m.To),
+			Epoch:   uint64(m.Epoch),
+			Bytes:   m.Bytes,
+			Reason:  m.Reason,
 		})
 	}
 
@@ -137,11 +130,12 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 			From:    validator.resolveNode(field, m.From),
 			To:      validator.resolveNode(field, m.To),
 			Epoch:   ids.Epoch(m.Epoch),
-			Bytes:   validator.sumTiers(field, m.TargetTiers),
+			Bytes:   m.Bytes,
 			Reason:  m.Reason,
 		}
 
 		validator.require(m.Session != "" && m.Epoch > 0, "%s needs a session and its epoch", field)
+		validator.require(m.Bytes >= 0, "%s has the negative size %d", field, m.Bytes)
 		validator.require(step.From != step.To, "%s is from a node to itself", field)
 		validator.require(!seen[m.Session] || m.Session == "", "%s moves session %q a second time", field, m.Session)
 		seen[m.Session] = true
@@ -188,10 +182,4 @@ func (v *planValidator) resolveNode(field, text string) ids.NodeID {
 		v.problems = append(v.problems, fmt.Errorf("plan: %s: %w", field, err))
 	}
 	return id
-}
-
-// sumTiers returns the total of t, and records a problem if a size is negative.
-func (v *planValidator) sumTiers(field string, t planTiers) int64 {
-	v.require(t.HBM >= 0 && t.RAM >= 0 && t.NVMe >= 0, "%s has negative sizes %v", field, t)
-	return t.HBM + t.RAM + t.NVMe
 }

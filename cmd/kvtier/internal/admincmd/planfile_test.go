@@ -53,12 +53,6 @@ func TestPlanFile(t *testing.T) {
 		t.Fatalf("round trip failed (error %v) (-want +got):\n%s\n%s", err, cmp.Diff(plan, got), data)
 	}
 
-	// Release 0.2 divides the bytes among the tiers.
-	older := strings.Replace(string(data), "ram: 30", "hbm: 5, ram: 5, nvme: 20", 1)
-	if got, err := decodePlan([]byte(older), nil); err != nil || !cmp.Equal(got, plan) {
-		t.Errorf("a plan with several tiers: got %+v, %v", got, err)
-	}
-
 	// Remove the second move, which has no bytes.
 	text := string(data)
 	start := strings.Index(text, `    - session: "true"`)
@@ -75,9 +69,9 @@ func TestPlanFile(t *testing.T) {
 		{`to: "02`, `to: "2`},  // malformed node ID
 		{"epoch: 3", "epoch: 0"},
 		{"epoch: 3", "epoch: x"},
-		{"ram: 30", "ram: -10"},
-		{"ram: 30", "rma: 10"}, // unknown key
-		{`"true"`, `"s: 1"`},   // the session moves twice
+		{"  bytes: 30", "  bytes: -10"},
+		{"  bytes: 30", "  btyes: 10"}, // unknown key
+		{`"true"`, `"s: 1"`},           // the session moves twice
 		{"expected: 1.5s", "expected: soon"},
 		{text, ""}, // empty file
 	} {

@@ -135,17 +135,15 @@ func proposalToPlan(p *kvtierv1.PlanProposal) (*placement.Plan, error) {
 	}
 
 	for _, planned := range p.Steps {
-		// A rebalance consists of migrations only.
-		if s := planned.Step; s.Kind == kvtierv1.StepKind_STEP_KIND_MOVE {
-			out.Migrations = append(out.Migrations, placement.Migration{
-				Session: ids.SessionID(s.Session),
-				From:    parseNodeID(s.From),
-				To:      parseNodeID(s.To),
-				Epoch:   ids.Epoch(s.Epoch),
-				Bytes:   int64(s.Bytes),
-				Reason:  s.Rationale,
-			})
-		}
+		s := planned.Step
+		out.Migrations = append(out.Migrations, placement.Migration{
+			Session: ids.SessionID(s.Session),
+			From:    parseNodeID(s.From),
+			To:      parseNodeID(s.To),
+			Epoch:   ids.Epoch(s.Epoch),
+			Bytes:   int64(s.Bytes),
+			Reason:  s.Rationale,
+		})
 	}
 
 	for _, u := range p.Unplaced {
@@ -188,7 +186,6 @@ func parseSteps(file string, text []byte, nodes nodeList) ([]*kvtierv1.PlanStep,
 	var steps []*kvtierv1.PlanStep
 	for _, m := range p.Migrations {
 		steps = append(steps, &kvtierv1.PlanStep{
-			Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
 			Session:   string(m.Session),
 			Epoch:     uint64(m.Epoch),
 			From:      m.From[:],

@@ -152,9 +152,7 @@ func recordTrace(ctx context.Context, a *admin.Client, o admin.TraceOptions, w, 
 func printTraceSummary(w io.Writer, summary *admin.TraceSummary, duration time.Duration) {
 	coverage := summary.Coverage
 	line := "recorded " + units.Count(int(summary.Requests), "request")
-	if coverage != nil {
-		line += " from " + units.Count(int(coverage.GetNodes()), "node")
-	}
+	line += " from " + units.Count(int(coverage.GetNodes()), "node")
 	switch summary.StopReason {
 	case "duration":
 		line += fmt.Sprintf("; stopped after %v (--duration)", duration)
@@ -165,9 +163,6 @@ func printTraceSummary(w io.Writer, summary *admin.TraceSummary, duration time.D
 	}
 	fmt.Fprintln(w, line)
 
-	if coverage == nil {
-		fmt.Fprintln(w, "warning: the connected node runs kvtier 0.3, so it has missed all other nodes; upgrade it")
-	}
 	for _, node := range coverage.GetMissedNodes() {
 		when := ""
 		if node.GetPartly() {
@@ -185,7 +180,7 @@ func printTraceSummary(w io.Writer, summary *admin.TraceSummary, duration time.D
 	warn(coverage.GetDroppedSaves(), "save", "missed %s, because the recording could not keep up")
 	warn(coverage.GetSetLookups(), "lookup", "missed %s, because LMCache and vLLM's offloading name no prompts")
 	warn(summary.Obstacles[kvtierv1.TraceObstacle_TRACE_OBSTACLE_NO_START], "request",
-		"missed the start of %s, which the engine had in its own cache; upgrade the engines' package")
+		"missed the start of %s, which the engine had in its own cache")
 	warn(summary.Obstacles[kvtierv1.TraceObstacle_TRACE_OBSTACLE_PIECES], "request",
 		"recorded only a piece of %s, because SGLang's storage backend looks up no whole prompts")
 }

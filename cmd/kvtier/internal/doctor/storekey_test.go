@@ -15,7 +15,7 @@ func TestObjectStoreKeyMustFitThePrefix(t *testing.T) {
 	key, other := strings.Repeat("A", 43)+"=\n", strings.Repeat("E", 43)+"=\n"
 
 	// Another implementation of docs/reference/formats.md has sealed this marker with key.
-	const sealed = `{"format":1,"key":3507811156,"salt":"AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=",
+	const sealed = `{"format":6,"key":3507811156,"salt":"AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=",
 		"sealed":"jnwAr9afDZg1rILnuks887SdmQxvwhAwTpt7iw=="}`
 	for _, test := range []struct {
 		marker, keys string
@@ -29,8 +29,8 @@ func TestObjectStoreKeyMustFitThePrefix(t *testing.T) {
 		{sealed, key, 0o644, "accessible to other users"},
 		{sealed, key + "AAAA", 0o600, "line 2"},
 		{sealed, "# none\n", 0o600, "has no key"},
-		{`{"format":1}`, key, 0o600, "is not encrypted"},
-		{`{"format":1}`, "", 0o600, "stored as plaintext"},
+		{`{"format":6}`, key, 0o600, "is not encrypted"},
+		{`{"format":6}`, "", 0o600, "stored as plaintext"},
 	} {
 		dir, file := t.TempDir(), filepath.Join(t.TempDir(), "keys")
 		err := errors.Join(os.WriteFile(filepath.Join(dir, "kvtier.json"), []byte(test.marker), 0o600),

@@ -65,11 +65,11 @@ var nextPatches = []patch{
 		func writesNext() bool { return release.WritesNext("bucket") }
 		func (p *packID) format() uint64 { if p.isNext { return uint64(release.Current) }; return formatVersion }
 		$0 isNext bool`},
-	{"server/objectstore/pack.go", "version := formatVersion", "version := p.format()"},
+	{"server/objectstore/pack.go", "p.namePrefix(formatVersion)", "p.namePrefix(p.format())"},
 	{
 		"server/objectstore/pack.go",
-		"version == agedFormatVersion",
-		"p.isNext = version == uint64(release.Current); $0",
+		"p, _, rest := parseNamePrefix(name)",
+		"p, version, rest := parseNamePrefix(name); p.isNext = version == uint64(release.Current)",
 	},
 	{"server/objectstore/upload.go", "keys.active, newSalt()", "$0; d.isNext = writesNext()"},
 	{"server/objectstore/keys.go", "e.Format != formatVersion", "e.Format == 0"},

@@ -12,10 +12,11 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
 )
 
-// replicaOf returns the empty state of a program with the given release.
+// replicaOf returns the empty state of a program with the given release. These tests count releases from 0.1, so that
+// they stay the same from one release to the next.
 func replicaOf(newest release.Version) *State {
 	s := New(1)
-	s.newest = newest
+	s.version, s.newest = 1, newest
 	return s
 }
 
@@ -83,6 +84,16 @@ func TestEveryNodeSupportsTheClusterVersion(t *testing.T) {
 		if err != nil || (r == OK) != (step.refusal == "") || s.version != step.version {
 			t.Errorf("step %d: %v, %v at version %v, want %v", i, r, err, s.version, step.version)
 		}
+	}
+}
+
+func TestNodeFromBeforeTheFirstReleaseCannotJoin(t *testing.T) {
+	s, join := New(1), joinWith(1, uint32(release.First-1), 0)
+	if err := s.Admit(join); !errors.Is(err, paging.ErrIncompatible) {
+		t.Errorf("as the leader: got %v, want ErrIncompatible", err)
+	}
+	if r, err := s.Apply(join); r == OK || err != nil {
+		t.Errorf("as a follower: got %v, %v; want a refusal", r, err)
 	}
 }
 

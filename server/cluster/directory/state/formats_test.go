@@ -3,7 +3,6 @@ package state
 import (
 	"fmt"
 	"os"
-	"path/filepath"
 	"testing"
 
 	"google.golang.org/protobuf/encoding/prototext"
@@ -17,8 +16,8 @@ import (
 
 // frozenCommands continue the log in fixtureDir. Add new ones at the end.
 var frozenCommands = []string{
-	`max_claims: 999 join_node {node: $A incarnation: 1 name: "x" release: 1 saved_version: 1 never_votes: true}`,
-	`join_node {node: $B incarnation: 1 name: "y" release: 1 peer_address: "p:1" rpc_address: "r:2"}`,
+	`max_claims: 999 join_node {node: $A incarnation: 1 name: "x" release: 6 saved_version: 6 never_votes: true}`,
+	`join_node {node: $B incarnation: 1 name: "y" release: 6 peer_address: "p:1" rpc_address: "r:2"}`,
 	`put_namespace {namespace: $ENCODED aliases: "alias"}`,
 	`claim_batch {node: $A incarnation: 1 sequence: 1 changes: $CHANGES}`,
 	`session {$S node: $A open {namespace_id: $NS pin: true max_sessions: 9 retention {ttl_ms: 1}}}`,
@@ -40,20 +39,18 @@ var frozenCommands = []string{
 	`session {$S node: $A open {namespace_id: $NS}}`,
 	`purge_namespaces {selector {tenant: "t" model: "m" namespace_id: $NS} requester: "o"}`,
 	`purge_namespaces {selector {tenant: "u"} reinstated: true generation: 6 adopted_as: 1900000000000}`,
-	`join_node {node: "successor's ID.." incarnation: 1 name: "y" predecessors {node: $B incarnation: 1}}`,
+	`join_node {node: "successor's ID.." incarnation: 1 name: "y" release: 6 predecessors {node: $B incarnation: 1}}`,
 	`start_plan {plan {plan: $A kind: PLAN_KIND_DRAIN node: $A requester: "o"}}`,
-	`set_plan_options {plan: $A requester: "o" options {deadline_ms: 7 drop_cold: true}}`,
+	`set_plan_options {plan: $A requester: "o" options {deadline_ms: 7}}`,
 	`remove_node {node: $A incarnation: 1 requester: "o"}`,
-	`finalize_version {version: 1 requester: "o"}`,
+	`finalize_version {version: 6 requester: "o"}`,
 	`tick {digest: true}`,
 	`set_node_state {node: "successor's ID.." incarnation: 1 stop_phase: STOP_PHASE_REQUESTED remove_after_ms: 8}`,
 }
 
 // Replicas of two releases apply one log, so the effect of each command is a format too.
 func TestFrozenFormats(t *testing.T) {
-	log, err := os.ReadFile(filepath.Join(fixtureDir, "commands"))
-	golden.NoError(t, err)
-	s, _ := applyLog(t, log)
+	s, _ := applyLog(t, readFixture(t, "commands"))
 
 	encoded := sampleCommands()[3].GetPutNamespace().GetNamespace()
 	ns, err := paging.DecodeNamespace(encoded)

@@ -38,7 +38,7 @@ func TestInspectSnapshot(t *testing.T) {
 	}
 
 	want := &Summary{
-		Version:    1,
+		Version:    6,
 		Time:       time.UnixMilli(1_700_000_000_000 + int64(len(sampleCommands())) - 1),
 		Applied:    uint64(len(sampleCommands())),
 		LogIndex:   42,

@@ -76,35 +76,22 @@ func (s *State) Plans() []*Plan {
 }
 
 // validSteps reports whether a plan may have these steps.
-func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
+func validSteps(steps []*kvtierv1.PlanStep) bool {
 	sessions := make(map[string]bool, len(steps))
 	for _, step := range steps {
 		_, validFrom := DecodeNodeID(step.GetFrom())
 		_, validTo := DecodeNodeID(step.GetTo())
-		switch step.GetKind() {
-		case kvtierv1.StepKind_STEP_KIND_MOVE:
-			// A session may be migrated at most once per round.
-			validSession := step.GetSession() != "" && len(step.GetSession()) <= MaxSessionBytes
-			if !validSession || sessions[step.GetSession()] || !validTo || bytes.Equal(step.GetFrom(), step.GetTo()) {
-				return false
-			}
-			sessions[step.GetSession()] = true
-		case kvtierv1.StepKind_STEP_KIND_COPY:
-			// Only a drain copies or drops blocks that belong to no session.
-			if kind != drainPlan || !validTo || bytes.Equal(step.GetFrom(), step.GetTo()) {
-				return false
-			}
-		case kvtierv1.StepKind_STEP_KIND_DROP:
-			if kind != drainPlan {
-				return false
-			}
-		default:
+		validRoute := validFrom && validTo && !bytes.Equal(step.GetFrom(), step.GetTo())
+		validSession := step.GetSession() != "" && len(step.GetSession()) <= MaxSessionBytes
+		if !validRoute || !validSession || len(step.GetRationale()) > maxPlanTextBytes {
 			return false
 		}
 
-		if !validFrom || len(step.GetRationale()) > maxPlanTextBytes {
+		// A session may be migrated at most once per round.
+		if sessions[step.GetSession()] {
 			return false
 		}
+		sessions[step.GetSession()] = true
 	}
 	return len(steps) <= MaxPlanSteps
 }
@@ -137,7 +124,7 @@ func cloneAsPending(steps []*kvtierv1.PlanStep) []*kvtierv1.PlanStep {
 func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 	p := c.GetPlan()
 	id, ok := toPlanID(p.GetPlan())
-	if !ok || proto.Size(p) > MaxPlanBytes || p.GetRequester() == "" || !validSteps(p.GetKind(), p.GetSteps()) {
+	if !ok || proto.Size(p) > MaxPlanBytes || p.GetRequester() == "" || !validSteps(p.GetSteps()) {
 		return Invalid
 	}
 	if s.plans[id] != nil {
@@ -297,7 +284,7 @@ func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
 		return Stale
 	case c.GetRound() > p.GetRound()+1:
 		return Gap
-	case proto.Size(c) > MaxPlanBytes || !validSteps(p.GetKind(), c.GetSteps()):
+	case proto.Size(c) > MaxPlanBytes || !validSteps(c.GetSteps()):
 		return Invalid
 	}
 
@@ -325,9 +312,6 @@ func PlanTotals(p *Plan) (sessions, bytes uint64) {
 	sessions = p.GetMigratedSessions()
 	bytes = p.GetCopiedBytes()
 	for _, step := range p.GetSteps() {
-		if step.GetKind() != kvtierv1.StepKind_STEP_KIND_MOVE {
-			continue
-		}
 		bytes += step.GetDoneBytes()
 		if step.GetState() == stepDone {
 			sessions++
@@ -546,7 +530,7 @@ func countSenders(p *Plan, node ids.NodeID) (senders int, sends bool) {
 func (s *State) restorePlan(p *Plan) bool {
 	id, ok := toPlanID(p.GetPlan())
 	if !ok || s.plans[id] != nil || len(s.plans) >= maxActivePlans+maxEndedPlans || p.GetRound() == 0 ||
-		!validSteps(p.GetKind(), p.GetSteps()) {
+		!validSteps(p.GetSteps()) {
 		return false
 	}
 	s.plans[id] = p

@@ -27,7 +27,6 @@ func testPlanID(i byte) []byte { return bytes.Repeat([]byte{i}, 16) }
 // moveStep returns a plan step that migrates a session between two nodes.
 func moveStep(session string, from, to byte) *kvtierv1.PlanStep {
 	return &kvtierv1.PlanStep{
-		Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
 		Session:   session,
 		Epoch:     1,
 		From:      nodeID(from),
@@ -118,7 +117,6 @@ func auditEntry(what string) *kvtierv1.DirectoryCommand {
 // node b.
 func samplePlanCommands(a, b *claimingNode) []*kvtierv1.DirectoryCommand {
 	step := &kvtierv1.PlanStep{
-		Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
 		Session: "t/s",
 		Epoch:   1,
 		From:    a.id[:],
@@ -310,10 +308,9 @@ func TestDrainOfANode(t *testing.T) {
 func TestOnlyOneRebalance(t *testing.T) {
 	f := newSessionFixture(t)
 
-	// A rebalance may not move a session twice, copy blocks or exceed the step limit.
+	// A rebalance may not move a session twice, have a step without a session, or exceed the step limit.
 	f.mustApply(Invalid, startRebalance(plan1, moveStep("t/a", node1, node2), moveStep("t/a", node1, node3)))
-	copyStep := &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeID(node1), To: nodeID(node2)}
-	f.mustApply(Invalid, startRebalance(plan1, copyStep))
+	f.mustApply(Invalid, startRebalance(plan1, moveStep("", node1, node2)))
 	f.mustApply(Invalid, startRebalance(plan1, make([]*kvtierv1.PlanStep, MaxPlanSteps+1)...))
 
 	// A second rebalance can start only after the first has ended.

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/runs"
@@ -80,7 +81,7 @@ func nodeID(i byte) []byte {
 func joinNode(i byte, incarnation uint64) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_JoinNode{
-			JoinNode: &kvtierv1.JoinNode{Node: nodeID(i), Incarnation: incarnation},
+			JoinNode: &kvtierv1.JoinNode{Node: nodeID(i), Incarnation: incarnation, Release: uint32(release.Current)},
 		},
 	}
 }

@@ -241,7 +241,7 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 		n.RemoveAtMillis = 0
 	}
 
-	n.Release = max(release.Version(c.GetRelease()), release.First)
+	n.Release = release.Version(c.GetRelease())
 	n.Name = c.GetName()
 	n.PeerAddress = c.GetPeerAddress()
 	n.RPCAddress = c.GetRpcAddress()

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -78,6 +79,7 @@ func (mt *modelTest) joinCommand(i int) *kvtierv1.DirectoryCommand {
 	node := mt.nodes[i]
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
 		Node: node.id[:], Incarnation: node.incarnation, Name: "n", PeerAddress: "127.0.0.1:1",
+		Release: uint32(release.Current),
 	}}}
 }
 

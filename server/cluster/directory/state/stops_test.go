@@ -1,13 +1,10 @@
 package state
 
 import (
-	"errors"
 	"testing"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/internal/release"
-	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -18,15 +15,12 @@ func announceStop(node byte) *kvtierv1.DirectoryCommand {
 }
 
 func TestNoMigrationCommitsToAStoppingNode(t *testing.T) {
-	for version, want := range map[release.Version]Result{release.BindingStops - 1: OK, release.BindingStops: Unknown} {
-		f := newSessionFixture(t)
-		f.s.version = version
-		f.mustApply(OK, f.openSession(1))
-		f.mustApply(OK, prepareCommand(1, 1, 1, 2))
-		f.mustApply(OK, freezeCommand(1, 1, 1))
-		f.mustApply(OK, announceStop(2))
-		f.mustApply(want, commitCommand(1, 1, 1))
-	}
+	f := newSessionFixture(t)
+	f.mustApply(OK, f.openSession(1))
+	f.mustApply(OK, prepareCommand(1, 1, 1, 2))
+	f.mustApply(OK, freezeCommand(1, 1, 1))
+	f.mustApply(OK, announceStop(2))
+	f.mustApply(Unknown, commitCommand(1, 1, 1))
 }
 
 func scheduleRemoval(nowMillis int64) *kvtierv1.DirectoryCommand {
@@ -62,13 +56,5 @@ func TestScheduledRemoval(t *testing.T) {
 				t.Errorf("got %+v, want a member with RemoveAtMillis %d", n, test.removeAt)
 			}
 		})
-	}
-}
-
-func TestScheduledRemovalWaitsForFinalization(t *testing.T) {
-	s := newSessionFixture(t).s
-	s.version = release.BindingStops - 1
-	if err := s.Admit(scheduleRemoval(1000)); !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("got %v, want ErrIncompatible", err)
 	}
 }

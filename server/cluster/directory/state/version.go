@@ -19,12 +19,7 @@ import (
 
 // addedIn has the version of each command, and of each field of a command, that the first release lacks. A
 // replica stops at an unknown command, and would diverge by ignoring an unknown field.
-var addedIn = map[protoreflect.FullName]release.Version{
-	"kvtier.v1.SetPlanState.left": release.DrainByOffers,
-	"kvtier.v1.PlanRecord.left":   release.DrainByOffers,
-
-	"kvtier.v1.SetNodeState.remove_after_ms": release.BindingStops,
-}
+var addedIn = map[protoreflect.FullName]release.Version{}
 
 // Version returns the cluster version.
 func (s *State) Version() release.Version { return s.version }
@@ -81,7 +76,7 @@ func (s *State) versionAfter(c *kvtierv1.DirectoryCommand) (release.Version, err
 }
 
 func (s *State) versionAfterJoin(c *kvtierv1.JoinNode) (release.Version, error) {
-	saved, newest := release.Version(c.GetSavedVersion()), max(release.Version(c.GetRelease()), release.First)
+	saved, newest := release.Version(c.GetSavedVersion()), release.Version(c.GetRelease())
 	switch {
 	case newest < s.version:
 		return 0, release.Range{Newest: newest}.Check("the cluster", s.version)

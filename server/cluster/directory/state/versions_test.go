@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
-	"flag"
 	"os"
 	"path/filepath"
 	"strings"
@@ -14,6 +13,7 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
+	golden "github.com/kvtier/kvtier/internal/check/frozen"
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -21,11 +21,9 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
-var rewrite = flag.Bool("rewrite", false, "regenerate this version's fixtures; allowed only before its release")
-
 // Each version's fixtures are a log of commands and the resulting snapshot. Released ones never
 // change.
-const fixtureDir = "testdata/v1"
+const fixtureDir = "testdata/v6"
 
 // sampleCommands returns a history of node, namespace, claim, plan and audit commands. The fixtures
 // were generated from it.
@@ -137,64 +135,54 @@ func applyLog(t testing.TB, log []byte) (*State, []Result) {
 	return s, results
 }
 
-// The log and the snapshot that version 1 wrote still produce the same state, and that state is
-// still encoded to the same bytes.
-func TestRecordsOfVersion1(t *testing.T) {
-	commands := filepath.Join(fixtureDir, "commands")
-	snapshot := filepath.Join(fixtureDir, "snapshot")
-	hash := filepath.Join(fixtureDir, "hash")
-	if *rewrite {
-		var log, snap bytes.Buffer
-		for _, c := range sampleCommands() {
-			if _, err := protodelim.MarshalTo(&log, c); err != nil {
-				t.Fatal(err)
-			}
-		}
-
-		s, _ := applyLog(t, log.Bytes())
-		if err := s.Snapshot().Write(&snap); err != nil {
-			t.Fatal(err)
-		}
-
-		sum := s.Hash()
-		if err := os.MkdirAll(fixtureDir, 0o755); err != nil {
-			t.Fatal(err)
-		}
-
-		for path, b := range map[string][]byte{
-			commands: log.Bytes(), snapshot: snap.Bytes(), hash: []byte(hex.EncodeToString(sum[:]) + "\n"),
-		} {
-			if err := os.WriteFile(path, b, 0o644); err != nil {
-				t.Fatal(err)
-			}
-		}
+// readFixture returns a file in fixtureDir.
+func readFixture(t *testing.T, name string) []byte {
+	t.Helper()
+	if golden.MayRecord(fixtureDir) {
+		recordFixtures(t)
 	}
+	content, err := os.ReadFile(filepath.Join(fixtureDir, name))
+	golden.NoError(t, err)
+	return content
+}
 
-	readFile := func(path string) []byte {
-		b, err := os.ReadFile(path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return b
+func recordFixtures(t *testing.T) {
+	var log, snap bytes.Buffer
+	for _, c := range sampleCommands() {
+		_, err := protodelim.MarshalTo(&log, c)
+		golden.NoError(t, err)
 	}
+	s, _ := applyLog(t, log.Bytes())
+	golden.NoError(t, s.Snapshot().Write(&snap))
+	sum := s.Hash()
 
+	golden.NoError(t, os.MkdirAll(fixtureDir, 0o755))
+	for name, content := range map[string][]byte{
+		"commands": log.Bytes(), "snapshot": snap.Bytes(), "hash": []byte(hex.EncodeToString(sum[:]) + "\n"),
+	} {
+		golden.NoError(t, os.WriteFile(filepath.Join(fixtureDir, name), content, 0o644))
+	}
+}
+
+// The recorded log and snapshot still produce the same state, and that state is still encoded to the same bytes.
+func TestFrozenLogAndSnapshot(t *testing.T) {
 	// Replaying the log and restoring the snapshot must both give the recorded hash.
-	want := strings.TrimSpace(string(readFile(hash)))
-	s, results := applyLog(t, readFile(commands))
+	want := strings.TrimSpace(string(readFixture(t, "hash")))
+	s, results := applyLog(t, readFixture(t, "commands"))
 	for i, r := range results {
 		if r != OK {
 			t.Errorf("command %d: got %v, want OK", i, r)
 		}
 	}
 
-	for what, s := range map[string]*State{"log": s, "snapshot": mustRestore(t, readFile(snapshot))} {
+	for what, s := range map[string]*State{"log": s, "snapshot": mustRestore(t, readFixture(t, "snapshot"))} {
 		if sum := s.Hash(); hex.EncodeToString(sum[:]) != want {
-			t.Errorf("the %s gives state %x, version 1 had %s", what, sum, want)
+			t.Errorf("the %s gives state %x, want %s", what, sum, want)
 		}
 	}
 
 	var again bytes.Buffer
-	if err := s.Snapshot().Write(&again); err != nil || !bytes.Equal(again.Bytes(), readFile(snapshot)) {
+	if err := s.Snapshot().Write(&again); err != nil || !bytes.Equal(again.Bytes(), readFixture(t, "snapshot")) {
 		t.Errorf("the snapshot encoding has changed (%v); gate the change by the cluster version", err)
 	}
 }
@@ -209,16 +197,21 @@ func mustRestore(t testing.TB, b []byte) *State {
 	return s
 }
 
-// A valid snapshot of a newer version is rejected.
-func TestLaterVersionIsRefused(t *testing.T) {
-	snap := New(1).Snapshot()
-	snap.header.Version = uint32(release.Current) + 1
-	var b bytes.Buffer
-	if err := snap.Write(&b); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := Restore(&b, 1); !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("newer version: got %v, want %v", err, paging.ErrIncompatible)
+// A valid snapshot is rejected if its version is newer than the program, or from before the first release.
+func TestOtherVersionsAreRefused(t *testing.T) {
+	for version, want := range map[release.Version]string{
+		release.Current + 1: "cannot be rolled back",
+		release.First - 1:   "written by a release before 0.6",
+	} {
+		snap := New(1).Snapshot()
+		snap.header.Version = uint32(version)
+		var b bytes.Buffer
+		if err := snap.Write(&b); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := Restore(&b, 1); !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), want) {
+			t.Errorf("version %v: got %v, want ErrIncompatible with %q", version, err, want)
+		}
 	}
 
 	// A record of an unknown type (field 99) is rejected too.

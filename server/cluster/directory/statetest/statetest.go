@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -14,7 +15,7 @@ import (
 // Join returns a JoinNode command.
 func Join(id ids.NodeID, incarnation uint64, name string) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
-		Node: id[:], Incarnation: incarnation, Name: name, PeerAddress: "127.0.0.1:1",
+		Node: id[:], Incarnation: incarnation, Name: name, PeerAddress: "127.0.0.1:1", Release: uint32(release.Current),
 	}}}
 }
 

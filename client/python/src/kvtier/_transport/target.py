@@ -205,7 +205,7 @@ class Target:
 
 
 def release_name(version: int) -> str:
-    """Return the release of a protocol version, such as "0.1"."""
+    """Return the release of a protocol version, such as "0.6"."""
     return f"{version >> 8}.{version & 0xFF}"
 
 

@@ -50,13 +50,6 @@ class PlanState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     PLAN_STATE_FAILED: _ClassVar[PlanState]
     PLAN_STATE_CANCELLED: _ClassVar[PlanState]
 
-class StepKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    STEP_KIND_UNSPECIFIED: _ClassVar[StepKind]
-    STEP_KIND_MOVE: _ClassVar[StepKind]
-    STEP_KIND_COPY: _ClassVar[StepKind]
-    STEP_KIND_DROP: _ClassVar[StepKind]
-
 class StepState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     STEP_STATE_UNSPECIFIED: _ClassVar[StepState]
@@ -115,10 +108,6 @@ PLAN_STATE_PAUSED: PlanState
 PLAN_STATE_DONE: PlanState
 PLAN_STATE_FAILED: PlanState
 PLAN_STATE_CANCELLED: PlanState
-STEP_KIND_UNSPECIFIED: StepKind
-STEP_KIND_MOVE: StepKind
-STEP_KIND_COPY: StepKind
-STEP_KIND_DROP: StepKind
 STEP_STATE_UNSPECIFIED: StepState
 STEP_STATE_PENDING: StepState
 STEP_STATE_RUNNING: StepState
@@ -511,43 +500,37 @@ class SessionRecord(_message.Message):
     def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ..., pinned: bool = ..., migration_pins: bool = ..., first_epoch: _Optional[int] = ...) -> None: ...
 
 class PlanOptions(_message.Message):
-    __slots__ = ("node_bytes_per_second", "total_bytes_per_second", "deadline_ms", "drop_cold", "hot_window_ms")
+    __slots__ = ("node_bytes_per_second", "total_bytes_per_second", "deadline_ms", "hot_window_ms")
     NODE_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     TOTAL_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
-    DROP_COLD_FIELD_NUMBER: _ClassVar[int]
     HOT_WINDOW_MS_FIELD_NUMBER: _ClassVar[int]
     node_bytes_per_second: int
     total_bytes_per_second: int
     deadline_ms: int
-    drop_cold: bool
     hot_window_ms: int
-    def __init__(self, node_bytes_per_second: _Optional[int] = ..., total_bytes_per_second: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., drop_cold: bool = ..., hot_window_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, node_bytes_per_second: _Optional[int] = ..., total_bytes_per_second: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., hot_window_ms: _Optional[int] = ...) -> None: ...
 
 class PlanStep(_message.Message):
-    __slots__ = ("kind", "session", "epoch", "to", "bytes", "hot", "rationale", "state", "reason", "done_bytes")
-    KIND_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("session", "epoch", "to", "bytes", "rationale", "state", "reason", "done_bytes")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
-    HOT_FIELD_NUMBER: _ClassVar[int]
     RATIONALE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     DONE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    kind: StepKind
     session: str
     epoch: int
     to: bytes
     bytes: int
-    hot: bool
     rationale: str
     state: StepState
     reason: str
     done_bytes: int
-    def __init__(self, kind: _Optional[_Union[StepKind, str]] = ..., session: _Optional[str] = ..., epoch: _Optional[int] = ..., to: _Optional[bytes] = ..., bytes: _Optional[int] = ..., hot: bool = ..., rationale: _Optional[str] = ..., state: _Optional[_Union[StepState, str]] = ..., reason: _Optional[str] = ..., done_bytes: _Optional[int] = ..., **kwargs) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., epoch: _Optional[int] = ..., to: _Optional[bytes] = ..., bytes: _Optional[int] = ..., rationale: _Optional[str] = ..., state: _Optional[_Union[StepState, str]] = ..., reason: _Optional[str] = ..., done_bytes: _Optional[int] = ..., **kwargs) -> None: ...
 
 class PlanRecord(_message.Message):
     __slots__ = ("plan", "kind", "node", "options", "requester", "steps", "state", "reason", "round", "started_unix_ms", "ended_unix_ms", "migrated_sessions", "copied_bytes", "remaining_bytes", "remaining_sessions", "evacuated_bytes", "left")

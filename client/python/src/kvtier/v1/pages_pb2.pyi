@@ -325,14 +325,13 @@ class RegisterNamespaceResponse(_message.Message):
     def __init__(self, namespace_id: _Optional[bytes] = ..., sibling_sizes: _Optional[_Iterable[int]] = ..., namespace_version: _Optional[int] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "first_block", "mode", "uncounted", "prefill_tokens_per_second", "prompt")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "first_block", "mode", "uncounted", "prompt")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
-    PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     PROMPT_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
@@ -340,9 +339,8 @@ class LookupRequest(_message.Message):
     first_block: int
     mode: FetchMode
     uncounted: bool
-    prefill_tokens_per_second: float
     prompt: Prompt
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., first_block: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., uncounted: bool = ..., prefill_tokens_per_second: _Optional[float] = ..., prompt: _Optional[_Union[Prompt, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., first_block: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., uncounted: bool = ..., prompt: _Optional[_Union[Prompt, _Mapping]] = ...) -> None: ...
 
 class Prompt(_message.Message):
     __slots__ = ("preceding_hashes", "engine_blocks", "resume_data", "transfer")

@@ -159,7 +159,6 @@ class PagesServiceServicer(object):
     def AdmitLoad(self, request, context):
         """AdmitLoad decides whether a hit on disks, peers or the object store is worth waiting for. Later
         decisions count an admitted load's unread bytes, until Cancel or the end of the attachment.
-        Release 0.4 does not have this call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -57,6 +57,7 @@ class ErrorCode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_CODE_IO: _ClassVar[ErrorCode]
     ERROR_CODE_FROZEN: _ClassVar[ErrorCode]
     ERROR_CODE_MOVED: _ClassVar[ErrorCode]
+    ERROR_CODE_REFUSED: _ClassVar[ErrorCode]
 TIER_UNSPECIFIED: Tier
 TIER_HBM: Tier
 TIER_RAM: Tier
@@ -96,6 +97,7 @@ ERROR_CODE_IDENTITY_MISMATCH: ErrorCode
 ERROR_CODE_IO: ErrorCode
 ERROR_CODE_FROZEN: ErrorCode
 ERROR_CODE_MOVED: ErrorCode
+ERROR_CODE_REFUSED: ErrorCode
 
 class ErrorDetail(_message.Message):
     __slots__ = ("code", "message", "retry_after")
