@@ -21,8 +21,8 @@ const (
 	waitTimeout = 5 * time.Minute
 	waitFlag    = "--timeout=5m"
 
-	roots        = "../bin/kubernetes"          // see testdata/fetch-roots.sh
-	released     = "../bin/kubernetes-released" // the previous release's binary and chart
+	roots        = "../bin/kubernetes"         // see testdata/fetch-roots.sh
+	upgradeDir   = "../bin/kubernetes-upgrade" // an older and a newer binary, and the older one's chart
 	registry     = "registry.test"
 	busyboxImage = "docker.io/library/busybox:1.37"
 	engineImage  = registry + "/engine:dev"
@@ -98,7 +98,11 @@ func startCluster(t *testing.T) *cluster {
 // have them.
 func (c *cluster) buildImages(t *testing.T) {
 	// The build stage is replaced by its script, so that no base image has to be pulled.
-	for tag, binary := range map[string]string{"dev": "$KVTIER_BIN", "released": absolute(t, released+"/kvtier")} {
+	for tag, binary := range map[string]string{
+		"dev":   "$KVTIER_BIN",
+		"older": absolute(t, upgradeDir+"/older"),
+		"newer": absolute(t, upgradeDir+"/newer"),
+	} {
 		nodeImage := registry + "/kvtier:" + tag
 		c.shell(t, `rm -rf build; deploy/image/rootfs.sh "`+binary+`" /dev/null build/rootfs`)
 		c.buildImage(t, nodeImage, "--build-context build=build -f deploy/Dockerfile build")

@@ -51,7 +51,6 @@ func TestChartTemplates(t *testing.T) {
 		{"terminationGracePeriodSeconds=120", "terminationGracePeriodSeconds: 120"},
 		{"terminationGracePeriodSeconds=120", "shutdown-timeout: 105s"},
 		{"terminationGracePeriodSeconds=900", "shutdown-timeout: 600s"},
-		{"terminationGracePeriodSeconds=null", "shutdown-timeout: 30s"},
 		{"resources=null", "kind: DaemonSet"},
 	} {
 		if !strings.Contains(mustRun(t, "helm", "template", "kvtier", chart, "--set", test.values), test.want) {

@@ -93,15 +93,14 @@ func TestChartObjects(t *testing.T) {
 			lacks: words{cronJob: "io/name:kvtier, hostPath"},
 		},
 		{name: "the CronJob is optional", values: "ram=1Gi", lacks: words{cronJob: "schedule"}},
-		{name: "the values of 0.4 have no CronJob", values: "rebalance=null", lacks: words{cronJob: "schedule"}},
 		{
 			name:   "voters have memory for the directory and a quarter of the index",
 			values: "voters.enabled=true,ram=1Ti",
 			has:    words{voterPod: "requests:{cpu:1,memory:27200Mi} limits:{memory:74752Mi}"},
 		},
 		{
-			name:   "the values of 0.3 keep the votes and the CA",
-			values: "tls.issuerRef.name=own,tls.createCA=null,voters=null,networkPolicy=null,securityContext=null",
+			name:   "an issuer of its own, with the votes on the GPU servers",
+			values: "tls.issuerRef.name=own",
 			has: words{
 				"Certificate/kvtier-node": "issuerRef:{name:own}",
 				"Certificate/kvtier-ca":   "null",

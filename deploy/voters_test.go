@@ -185,15 +185,15 @@ func (r *release) testUpgradeFromRelease(t *testing.T) {
 	r.hasVoters = false
 	r.shell(t, fmt.Sprintf(`
 		helm install kvtier %s -f deploy/testdata/values.yaml --wait \
-			--set image.repository=%s/kvtier,image.tag=released,resources.requests.cpu=500m \
+			--set image.repository=%s/kvtier,image.tag=older,resources.requests.cpu=500m \
 			--set-json 'nodeSelector={"%s": "true"}'`,
-		absolute(t, released+"/chart"), registry, gpuLabel))
+		absolute(t, upgradeDir+"/chart"), registry, gpuLabel))
 	r.checkMembers(t)
 	id := clusterID(t, "daemonset/kvtier")
 	r.appendBlock(t, "upgraded", "gpu-7")
 
 	// With --reuse-values, the chart gets no defaults for its new values.
-	r.shell(t, `helm upgrade kvtier deploy/helm/kvtier --reuse-values --set image.tag=dev
+	r.shell(t, `helm upgrade kvtier deploy/helm/kvtier --reuse-values --set image.tag=newer
 		helm get values kvtier -o yaml > values.yaml`)
 	awaitRollout(t)
 	r.checkMembers(t)
@@ -201,6 +201,7 @@ func (r *release) testUpgradeFromRelease(t *testing.T) {
 	if got := clusterID(t, "daemonset/kvtier"); got != id {
 		t.Errorf("the upgrade has replaced cluster %s with %s", id, got)
 	}
+	r.follow(t, "kvtier cluster finalize")
 
 	for value, want := range map[string]string{
 		"voters.enabled=true": "the GPU servers hold the votes",
@@ -223,7 +224,6 @@ func (r *release) checkRefused(t *testing.T, value, want string) {
 // cluster, even while the members do not respond. Afterwards, the cluster needs no GPU server.
 func (r *release) testAddVoters(t *testing.T) {
 	id := clusterID(t, "daemonset/kvtier")
-	r.follow(t, "kvtier cluster finalize")
 
 	// The test's machine has too few CPUs for the default requests.
 	r.shell(t, "echo 'voters: {resources: {requests: {cpu: 100m}}}' >> values.yaml")

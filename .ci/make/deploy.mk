@@ -11,18 +11,27 @@ test-s3: $(SEAWEED)/ready ## Test the object store on SeaweedFS, behind a proxy 
 test-deploy: build dist $(K8S)/ready ## Test the Helm chart's templates and the packages
 	$(WITH_RELEASE_TOOLS) $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
 
-K8S_RELEASED := bin/kubernetes-released
+# The two binaries of the Kubernetes suite's upgrade, and the older one's chart. While the recorded release is
+# unsupported, the upgrade is from the working tree to the overlay that imitates the next release.
+K8S_UPGRADE := bin/kubernetes-upgrade
 
-$(K8S_RELEASED)/kvtier: internal/release/released-commit
-	@git cat-file -e $(RELEASED) || { echo "this clone lacks the release; run git fetch origin $(RELEASED)"; exit 1; }
-	rm -rf $(@D) && mkdir -p $(@D)/source
-	git archive $(RELEASED) | tar -x -C $(@D)/source
-	cp -r $(@D)/source/deploy/helm/kvtier $(@D)/chart
-	$(GO) -C $(@D)/source $(UPGRADE_BUILD) -o ../kvtier ./cmd/kvtier
-	rm -rf $(@D)/source
+.PHONY: kubernetes-upgrade-builds
+kubernetes-upgrade-builds: build
+	rm -rf $(K8S_UPGRADE) && mkdir -p $(K8S_UPGRADE)/source
+	$(IS_RELEASE_SUPPORTED); if $$is_supported; then \
+		git archive $(RELEASED) | tar -x -C $(K8S_UPGRADE)/source && \
+		cp -r $(K8S_UPGRADE)/source/deploy/helm/kvtier $(K8S_UPGRADE)/chart && \
+		$(GO) -C $(K8S_UPGRADE)/source $(UPGRADE_BUILD) -o ../older ./cmd/kvtier && \
+		cp bin/kvtier $(K8S_UPGRADE)/newer; \
+	else \
+		cp -r deploy/helm/kvtier $(K8S_UPGRADE)/chart && \
+		cp bin/kvtier $(K8S_UPGRADE)/older && \
+		$(GO) run ./internal/check/failpoint/overlay -next $(K8S_UPGRADE)/source && \
+		$(GO) $(UPGRADE_BUILD) -overlay $(K8S_UPGRADE)/source/overlay.json -o $(K8S_UPGRADE)/newer ./cmd/kvtier; fi
+	rm -rf $(K8S_UPGRADE)/source
 
 # Needs root, micromamba and cgroup v1.
-test-kubernetes: $(SEAWEED)/ready $(K8S_RELEASED)/kvtier
+test-kubernetes: $(SEAWEED)/ready kubernetes-upgrade-builds
 test-kubernetes: build dist-packages $(K8S)/ready $(K8S_ROOTS)/ready ## Test the images and the Helm chart under real kubelets
 	PATH="$(CURDIR)/bin:$(CURDIR)/$(K8S)/bin:$(CURDIR)/$(SEAWEED)/bin:$$PATH:/usr/sbin" $(WITH_DAEMON) \
 		$(GO_TEST) -tags kubernetes -count=1 -timeout 0 -v $(TESTFLAGS) ./deploy

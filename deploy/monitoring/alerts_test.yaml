@@ -202,6 +202,8 @@ tests:
         values: 0+50x90
       - series: 'kvtier_cache_requested_tokens_total{job="kvtier", instance="a", tenant="t", model="m"}'
         values: 0+100x90
+      - series: 'kvtier_cache_transferred_tokens_total{job="kvtier", instance="a", tenant="t", model="m"}'
+        values: 0x90
     alert_rule_test:
       - {alertname: KvtierStoredBlocksMiss, eval_time: 29m}
       - alertname: KvtierStoredBlocksMiss
@@ -319,6 +321,8 @@ tests:
         values: 0+50x90
       - series: 'kvtier_cache_requested_tokens_total{job="kvtier", instance="aborts", tenant="t"}'
         values: 0+100x90
+      - series: 'kvtier_cache_transferred_tokens_total{job="kvtier", instance="aborts", tenant="t"}'
+        values: 0x90
       - series: 'kvtier_cache_missed_tokens_total{job="kvtier", instance="decode", tenant="t", reason="timeout"}'
         values: 0+1x90
       - series: 'kvtier_cache_requested_tokens_total{job="kvtier", instance="decode", tenant="t"}'

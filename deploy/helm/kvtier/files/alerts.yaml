@@ -107,13 +107,12 @@ groups:
           summary: "An engine of tenant {{ $labels.tenant }} on {{ $labels.instance }} found mismatches and still uses the cache: see its log for the size of the errors."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditmismatches
 
-      # On a decode node, only failures count as requested. A node of 0.4 has no series of transferred tokens.
+      # On a decode node, only failures count as requested.
       - alert: KvtierStoredBlocksMiss
         expr: |-
           sum by (job, instance) (rate(kvtier_cache_missed_tokens_total{reason!~"not_found|in_flight|part_missing|cancelled|attachment_ended"}[5m]))
             > 0.1 * sum by (job, instance) (
-              rate(kvtier_cache_requested_tokens_total[5m]) + rate(kvtier_cache_transferred_tokens_total[5m])
-                or rate(kvtier_cache_requested_tokens_total[5m]))
+              rate(kvtier_cache_requested_tokens_total[5m]) + rate(kvtier_cache_transferred_tokens_total[5m]))
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -12,12 +12,9 @@
 {{ include "kvtier.name" . }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
-{{/*
-Not empty if the GPU servers have no votes. "helm upgrade --reuse-values" from 0.3 leaves newer values unset, so
-the templates put their parents in parentheses.
-*/}}
+{{/* Not empty if the GPU servers have no votes. */}}
 {{- define "kvtier.onlyVotersVote" -}}
-{{ if and (.Values.voters).enabled (not (.Values.voters).gpuServersVote) }}true{{ end }}
+{{ if and .Values.voters.enabled (not .Values.voters.gpuServersVote) }}true{{ end }}
 {{- end }}
 
 {{- define "kvtier.image" -}}
@@ -247,9 +244,9 @@ tls:
   client-auth: true
 {{- end }}
 
-{{/* The pods' grace period. "helm upgrade --reuse-values" from 0.2 leaves the value unset. */}}
+{{/* The pods' grace period. */}}
 {{- define "kvtier.graceSeconds" -}}
-{{ .Values.terminationGracePeriodSeconds | default 45 | int64 }}
+{{ .Values.terminationGracePeriodSeconds | int64 }}
 {{- end }}
 
 {{/* The mounts of the directories that a node writes to. */}}

@@ -31,7 +31,7 @@ spec:
       enableServiceLinks: false
       securityContext: {{ include "kvtier.podSecurity" . }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-      {{- if (.Values.voters).enabled }}
+      {{- if .Values.voters.enabled }}
       {{- include "kvtier.voterPlacement" . | nindent 6 }}
       {{- else }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
@@ -44,7 +44,7 @@ spec:
           args:
             - cluster
             - init
-            {{- if (.Values.voters).enabled }}
+            {{- if .Values.voters.enabled }}
             - --expect=3
             - --address={{ include "kvtier.voterName" . }}.{{ .Release.Namespace }}.svc:7440
             {{- else }}

@@ -1,4 +1,4 @@
-{{- if (.Values.networkPolicy).enabled }}
+{{- if .Values.networkPolicy.enabled }}
 {{- if .Values.hostNetwork }}
 {{- fail "networkPolicy cannot select pods with hostNetwork; disable it, and use the servers' firewall" }}
 {{- end }}

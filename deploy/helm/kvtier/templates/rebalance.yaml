@@ -4,7 +4,7 @@ the first is an init container. Both succeed if there is nothing to move, and du
 */}}
 {{- define "kvtier.rebalanceContainer" -}}
 {{- $root := .root -}}
-{{- $service := ternary "kvtier.voterName" "kvtier.name" (($root.Values.voters).enabled | default false) -}}
+{{- $service := ternary "kvtier.voterName" "kvtier.name" $root.Values.voters.enabled -}}
 name: {{ first .args }}
 image: {{ include "kvtier.image" $root }}
 imagePullPolicy: {{ $root.Values.image.pullPolicy }}
@@ -25,7 +25,7 @@ volumeMounts:
   - {name: plan, mountPath: /run/rebalance}
 {{- end }}
 
-{{- if (.Values.rebalance).enabled }}
+{{- if .Values.rebalance.enabled }}
 {{- $plan := concat (list "plan" "--file=/run/rebalance/plan.yaml") (.Values.rebalance.planArgs | default list) }}
 {{- $apply := concat (list "apply" "/run/rebalance/plan.yaml" "--deadline=20m") (.Values.rebalance.applyArgs | default list) }}
 apiVersion: batch/v1
@@ -35,7 +35,7 @@ metadata:
   name: {{ include "kvtier.name" . | trunc 42 | trimSuffix "-" }}-rebalance
   labels: {{- include "kvtier.labels" . | nindent 4 }}
 spec:
-  schedule: {{ .Values.rebalance.schedule | default "*/10 * * * *" | quote }}
+  schedule: {{ .Values.rebalance.schedule | quote }}
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
@@ -58,7 +58,7 @@ spec:
           enableServiceLinks: false
           securityContext: {{ include "kvtier.podSecurity" . }}
           imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-          {{- if (.Values.voters).enabled }}
+          {{- if .Values.voters.enabled }}
           {{- include "kvtier.voterPlacement" . | nindent 10 }}
           {{- else }}
           nodeSelector: {{ toJson .Values.nodeSelector }}

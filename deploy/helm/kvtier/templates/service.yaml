@@ -7,7 +7,7 @@ spec:
   clusterIP: None
   # Nodes discover each other through this Service, so it must list them before they are ready.
   publishNotReadyAddresses: true
-  {{- if (.Values.voters).enabled }}
+  {{- if .Values.voters.enabled }}
   # New voters must see the members on GPU servers, whichever release of the chart has created their pods, or
   # they would found a second cluster. So only nodes may have these labels.
   selector: {{- include "kvtier.labels" . | nindent 4 }}

@@ -1,5 +1,5 @@
 {{- if .Values.vllmExample.enabled }}
-{{- if and (.Values.voters).enabled (eq (first .Values.engineNamespaces | toString) .Release.Namespace) }}
+{{- if and .Values.voters.enabled (eq (first .Values.engineNamespaces | toString) .Release.Namespace) }}
 {{- fail "with voters, the Service would list vllmExample as a node; put another namespace first in engineNamespaces" }}
 {{- end }}
 apiVersion: apps/v1
@@ -9,7 +9,7 @@ metadata:
   namespace: {{ first .Values.engineNamespaces | required "vllmExample needs engineNamespaces" | quote }}
   labels: {{- include "kvtier.labels" . | nindent 4 }}
 spec:
-  replicas: {{ .Values.vllmExample.replicas | default 1 | int }}
+  replicas: {{ .Values.vllmExample.replicas | int }}
   strategy: {type: Recreate}  # there may be no GPU for a second pod
   selector:
     matchLabels:

@@ -6,13 +6,13 @@
 {{- $nodesVote := not (dig "spec" dict $nodes | toJson | contains "KVTIER_NEVER_VOTE") }}
 {{- $readyVoters := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "status" "readyReplicas" 0 | int }}
 {{- if and (include "kvtier.onlyVotersVote" .) $nodesVote $readyNodes (lt $readyVoters 3) }}
-{{- fail "the GPU servers hold the votes; set voters.gpuServersVote until all three voters are ready, which needs kvtier cluster finalize after an upgrade from 0.3" }}
+{{- fail "the GPU servers hold the votes; set voters.gpuServersVote until all three voters are ready" }}
 {{- end }}
-{{- if and (not (.Values.voters).enabled) (not $nodesVote) $readyVoters }}
+{{- if and (not .Values.voters.enabled) (not $nodesVote) $readyVoters }}
 {{- fail "the voters hold the votes; before you unset voters.enabled, set voters.gpuServersVote and drain them" }}
 {{- end }}
 
-{{- if (.Values.voters).enabled }}
+{{- if .Values.voters.enabled }}
 {{- $voter := dict "isVoter" true "Values" .Values "Release" .Release "Chart" .Chart }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -34,7 +34,7 @@ spec:
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
-          requests: {storage: {{ .Values.voters.storage | default "32Gi" }}}
+          requests: {storage: {{ .Values.voters.storage }}}
   {{- include "kvtier.podTemplate" $voter }}
 ---
 # The init Job connects here, because a node that never votes cannot create a cluster.
