@@ -35,6 +35,20 @@ func TestElectionsBackOffOnSlowDisks(t *testing.T) {
 	})
 }
 
+// No other node can be the leader, so the only voter does not wait for an election timeout.
+func TestOnlyVoterLeadsAtOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc, id := newCluster(t, 1), statetest.NodeID(1)
+		tc.kill(t, id)
+		tc.start(t, id, joinExisting)
+		synctest.Wait() // lets no time pass
+		if _, hasLeader := tc.node(id).Leader(); !hasLeader {
+			t.Error("the only voter waits before it campaigns")
+		}
+	})
+}
+
 func (tc *testCluster) delayWrites(delay time.Duration) {
 	for _, n := range tc.upNodes() {
 		n.disk.mu.Lock()
