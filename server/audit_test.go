@@ -171,6 +171,12 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	audit.expectRecord(operator, "node undrained",
 		func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err })
 
+	// A restore needs a cluster of one.
+	alone := startNode(t, nodeConfig("alone", ""))
+	adminClient = must(admin.Open(withLongTimeouts(client.Config{Socket: alone.Config.Socket, Token: tokenOperator})))
+	defer adminClient.Close()
+	audit = &auditor{t: t, admin: adminClient}
+
 	var saved bytes.Buffer
 	if _, err := adminClient.SaveSnapshot(t.Context(), &saved); err != nil {
 		t.Fatal(err)

@@ -423,7 +423,7 @@ func TestExplainRemovedBlock(t *testing.T) {
 	}
 }
 
-// A snapshot of the directory can be saved on any node and restored on the leader. The nodes then
+// A snapshot of the directory can be saved on any node and restored in a new cluster of one. The nodes then
 // claim again the blocks that they stored after the snapshot.
 func TestDirectorySnapshot(t *testing.T) {
 	t.Parallel()
@@ -450,11 +450,15 @@ func TestDirectorySnapshot(t *testing.T) {
 
 	write(t, firstClient, ns, hashes[10:]) // not in the snapshot
 
-	// A restore needs the leader and an intact snapshot.
-	_, err := second.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
-	if !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("restore on a follower: got %v, want ErrUnavailable", err)
+	// A restore needs a cluster of one, and an intact snapshot.
+	_, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
+	if !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("restore in a cluster of two: got %v, want ErrInvalid", err)
 	}
+	if err := errors.Join(firstClient.Close(), secondClient.Close(), second.Stop(), first.Stop()); err != nil {
+		t.Fatal(err)
+	}
+	first = startNode(t, newClusterConfig(t, first.Config))
 
 	corrupt := slices.Clone(saved.Bytes())
 	corrupt[len(corrupt)/2] ^= 1
@@ -468,6 +472,9 @@ func TestDirectorySnapshot(t *testing.T) {
 		t.Fatalf("RestoreSnapshot = %v, %v; want at least one node", restored, err)
 	}
 
+	second = startNode(t, rejoinConfig(t, second.Config, first.PeerAddr()))
+	secondClient = second.client(t, client.Config{Engine: "test"})
+	must(secondClient.RegisterNamespace(t.Context(), testNamespace(10000, onePart)))
 	testutil.Eventually(t, "blocks newer than the snapshot are claimed again",
 		func() bool { return fetchPrefix(t, secondClient, ns, hashes, onePart) == 20 })
 }

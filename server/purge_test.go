@@ -433,18 +433,19 @@ func TestPurgeSurvivesARestoreOrRecovery(t *testing.T) {
 			mustPurge(t, founder.adminClient(t))
 			engine = founder.connectTwoModelEngine(t)
 			writeDurably(t, engine.Client, engine.purged, later)
+			if err := errors.Join(engine.Close(), founder.Stop()); err != nil {
+				t.Fatal(err)
+			}
 
+			// The node that has missed the purge starts the new cluster.
 			if how == "restore" {
-				must(founder.adminClient(t).RestoreSnapshot(t.Context(), &saved))
-				absent = startNode(t, absent.Config)
+				absent = startNode(t, newClusterConfig(t, absent.Config))
+				must(absent.adminClient(t).RestoreSnapshot(t.Context(), &saved))
 			} else {
-				if err := errors.Join(engine.Close(), founder.Stop()); err != nil {
-					t.Fatal(err)
-				}
 				must(server.RecoverCluster(server.RecoverOptions{Dir: absent.Config.Dir, Requester: "test"}))
 				absent = startNode(t, absent.Config)
-				founder = startNode(t, rejoinConfig(t, founder.Config, absent.PeerAddr()))
 			}
+			founder = startNode(t, rejoinConfig(t, founder.Config, absent.PeerAddr()))
 
 			adminClient := absent.adminClient(t)
 			testutil.Eventually(t, "the directory has the purge", func() bool {
@@ -475,6 +476,15 @@ func rejoinConfig(t *testing.T, cfg config.Config, peer string) config.Config {
 		}
 	}
 	cfg.Bootstrap, cfg.Join = false, peer
+	return cfg
+}
+
+// newClusterConfig removes a stopped node's cluster state, and returns the configuration with which it creates a new
+// cluster.
+func newClusterConfig(t *testing.T, cfg config.Config) config.Config {
+	t.Helper()
+	cfg = rejoinConfig(t, cfg, "")
+	cfg.Bootstrap = true
 	return cfg
 }
 

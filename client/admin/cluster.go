@@ -100,8 +100,8 @@ func (c *Client) SaveSnapshot(ctx context.Context, w io.Writer) (bytes int64, er
 // snapshotChunkBytes is the amount of snapshot data per message.
 const snapshotChunkBytes = 256 << 10
 
-// RestoreSnapshot replaces the cluster directory with the snapshot in r, which is applied by the
-// leader. It has no timeout other than ctx.
+// RestoreSnapshot replaces the cluster directory with the snapshot in r. The node must be the only
+// member of its cluster. It has no timeout other than ctx.
 func (c *Client) RestoreSnapshot(ctx context.Context, r io.Reader) (*kvtierv1.RestoreSnapshotResponse, error) {
 	stream, err := c.service.RestoreSnapshot(ctx)
 	if err != nil {

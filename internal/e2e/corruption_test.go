@@ -109,14 +109,20 @@ func TestCorruptionMatrix(t *testing.T) {
 	c.must(errors.Join(err, engine.Close()))
 	c.expectCLI(cliSucceeds, "", "purge", "--model", "kvtier/purged", "--yes", "--socket", c.Nodes[0].Daemon.Socket())
 
-	// A restore makes every replica store a Raft snapshot.
+	// A restore makes every replica store a Raft snapshot. It needs a new cluster of one, which the others then join.
 	c.appendToAllSessions()
 	var saved bytes.Buffer
-	leader := c.admin(c.awaitHealthy())
-	_, err = leader.SaveSnapshot(t.Context(), &saved)
+	_, err = c.admin(c.awaitHealthy()).SaveSnapshot(t.Context(), &saved)
 	c.must(err)
-	_, err = leader.RestoreSnapshot(t.Context(), &saved)
+	for _, node := range c.Nodes {
+		c.must(node.Daemon.Kill())
+	}
+	c.discardClusterState(0)
+	c.must(c.start(0))
+	_, err = c.admin(0).RestoreSnapshot(t.Context(), &saved)
 	c.must(err)
+	c.rejoin(1, 0)
+	c.rejoin(2, 0)
 	c.awaitHealthy()
 	c.adoptFencedEpoch()
 
@@ -273,14 +279,8 @@ func TestLostQuorumProcedure(t *testing.T) {
 
 	// The other nodes discard their cluster state and join the recovered one.
 	c.must(c.start(2))
-	for i, node := range c.Nodes[:2] {
-		data := filepath.Join(node.Config.Dir, "data")
-		c.must(os.Remove(filepath.Join(data, "cluster.json")))
-		c.must(os.RemoveAll(filepath.Join(data, "directory")))
-		node.Config.Args = slices.DeleteFunc(node.Config.Args, func(arg string) bool { return arg == "--bootstrap" })
-		node.Config.SetFlags("--join", survivor.Daemon.ReadyField("peers"))
-		c.must(c.start(i))
-	}
+	c.rejoin(0, 2)
+	c.rejoin(1, 2)
 
 	c.awaitHealthy()
 	if after, err := c.Status(t.Context(), 0); err != nil || after.Cluster.Cluster == before.Cluster.Cluster {
@@ -518,6 +518,22 @@ func (c *sessionCluster) countHits(node int, hashes []paging.BlockHash) (hits in
 		c.must(lease.Release(c.t.Context()))
 	}
 	return hits
+}
+
+// discardClusterState makes a stopped node forget its cluster.
+func (c *sessionCluster) discardClusterState(node int) {
+	data := filepath.Join(c.Nodes[node].Config.Dir, "data")
+	c.must(os.Remove(filepath.Join(data, "cluster.json")))
+	c.must(os.RemoveAll(filepath.Join(data, "directory")))
+}
+
+// rejoin starts a stopped node as a new member of the cluster that the node seed has started.
+func (c *sessionCluster) rejoin(node, seed int) {
+	c.discardClusterState(node)
+	cfg := &c.Nodes[node].Config
+	cfg.Args = slices.DeleteFunc(cfg.Args, func(arg string) bool { return arg == "--bootstrap" })
+	cfg.SetFlags("--join", c.Nodes[seed].Daemon.ReadyField("peers"))
+	c.must(c.start(node))
 }
 
 // adoptFencedEpoch waits for the higher epoch that a restore or a recovery gives every session.

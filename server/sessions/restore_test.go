@@ -2,13 +2,11 @@ package sessions
 
 import (
 	"bytes"
-	"slices"
 	"testing"
 	"time"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
-	"github.com/kvtier/kvtier/server/cluster/directory"
 )
 
 // After a permanent quorum loss, a survivor bootstraps an empty directory. The hashes must survive
@@ -50,7 +48,7 @@ func TestHashesOutliveTheDirectory(t *testing.T) {
 }
 
 // A restore moves every session to an epoch that was never granted, even if the same snapshot was
-// restored before, and all nodes report that epoch at once.
+// restored before, and the node reports that epoch at once.
 func TestRestoreNeverReusesAnEpoch(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
@@ -62,42 +60,37 @@ func TestRestoreNeverReusesAnEpoch(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		var granted uint64
-		restore := func(leader *directory.Directory, nodes ...*testNode) {
+		req := &kvtierv1.MigrateSessionRequest{To: other.svc.cfg.Self.String()}
+		if _, err := owner.svc.migrator.startLocal(t.Context(), "t/s", req); err != nil {
+			t.Fatal(err)
+		}
+		tc.Eventually(time.Minute, "the session has moved",
+			func() bool { return ownerOf(other.svc.records.get("t/s")) == other.svc.cfg.Self })
+		granted := other.svc.records.get("t/s").GetEpoch()
+
+		restore := func() {
 			t.Helper()
-			if err := leader.RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes())); err != nil {
+			err := owner.Cluster.Directory().RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
+			if err != nil {
 				t.Fatal(err)
 			}
-			tc.Eventually(time.Second, "every node reports the restored owner at a new epoch", func() bool {
-				return !slices.ContainsFunc(nodes, func(n *testNode) bool {
-					rec := n.svc.records.get("t/s")
-					return ownerOf(rec) != owner.svc.cfg.Self || rec.GetEpoch() <= granted
-				})
+			tc.Eventually(time.Second, "the node reports the restored owner at a new epoch", func() bool {
+				rec := owner.svc.records.get("t/s")
+				return ownerOf(rec) == owner.svc.cfg.Self && rec.GetEpoch() > granted
 			})
 			granted = owner.svc.records.get("t/s").GetEpoch()
 		}
 
+		// A new, empty directory knows none of the earlier epochs. At its second restore, it knows some.
 		for range 2 {
-			req := &kvtierv1.MigrateSessionRequest{To: other.svc.cfg.Self.String()}
-			if _, err := owner.svc.migrator.startLocal(t.Context(), "t/s", req); err != nil {
-				t.Fatal(err)
+			for _, n := range tc.Running() {
+				n.Crash()
 			}
-			tc.Eventually(time.Minute, "the session has moved",
-				func() bool { return ownerOf(other.svc.records.get("t/s")) == other.svc.cfg.Self })
-			granted = other.svc.records.get("t/s").GetEpoch()
-
-			restore(tc.Leader().Cluster.Directory(), tc.Nodes...)
-			time.Sleep(5 * time.Second)
-			owner.writeAndAppend("s", chainA, 10, 1)
+			owner.Raft = clustertest.NewRaftStorage()
+			owner.Start()
+			time.Sleep(time.Minute)
+			restore()
+			restore()
 		}
-
-		// A new, empty directory knows none of the earlier epochs.
-		for _, n := range tc.Nodes {
-			n.Crash()
-		}
-		owner.Raft = clustertest.NewRaftStorage()
-		owner.Start()
-		time.Sleep(time.Minute)
-		restore(owner.Cluster.Directory(), owner)
 	})
 }

@@ -88,7 +88,7 @@ type AdminServiceClient interface {
 	ListMisses(ctx context.Context, in *ListMissesRequest, opts ...grpc.CallOption) (*ListMissesResponse, error)
 	// SaveSnapshot streams this node's replica of the directory.
 	SaveSnapshot(ctx context.Context, in *SaveSnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SaveSnapshotResponse], error)
-	// RestoreSnapshot replaces the cluster's directory. Only the leader accepts it.
+	// RestoreSnapshot replaces the cluster's directory. The node must be its only member.
 	RestoreSnapshot(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[RestoreSnapshotRequest, RestoreSnapshotResponse], error)
 	// DrainNode migrates a node's sessions, copies its unreplicated blocks, and takes it out of
 	// service. It streams progress at least once per second. The drain continues if the caller
@@ -483,7 +483,7 @@ type AdminServiceServer interface {
 	ListMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error)
 	// SaveSnapshot streams this node's replica of the directory.
 	SaveSnapshot(*SaveSnapshotRequest, grpc.ServerStreamingServer[SaveSnapshotResponse]) error
-	// RestoreSnapshot replaces the cluster's directory. Only the leader accepts it.
+	// RestoreSnapshot replaces the cluster's directory. The node must be its only member.
 	RestoreSnapshot(grpc.ClientStreamingServer[RestoreSnapshotRequest, RestoreSnapshotResponse]) error
 	// DrainNode migrates a node's sessions, copies its unreplicated blocks, and takes it out of
 	// service. It streams progress at least once per second. The drain continues if the caller

@@ -3,11 +3,9 @@ package admin
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster/directory"
@@ -43,7 +41,7 @@ func (p snapshotWriter) Write(b []byte) (n int, err error) {
 	return n, nil
 }
 
-// RestoreSnapshot replaces the cluster directory. It must be called on the leader.
+// RestoreSnapshot replaces the cluster directory. This node must be the only member of its cluster.
 func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotServer) error {
 	if _, err := s.Cluster.Require(); err != nil {
 		return err
@@ -51,20 +49,13 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 
 	dir := s.Cluster.Node().Directory()
 	awaitLeader(stream.Context(), dir)
-	err := dir.RestoreSnapshot(stream.Context(), &snapshotReader{stream: stream})
-
-	// Only the leader can restore, so tell the operator which node that is.
-	if leader, hasLeader := dir.Leader(); errors.Is(err, paging.ErrUnavailable) && hasLeader {
-		info, _ := s.Cluster.Node().Members().View().Find(leader)
-		return fmt.Errorf("%w; retry on the leader, %s (%s)", err, info.Name, leader.Short())
-	}
-	if err != nil {
+	if err := dir.RestoreSnapshot(stream.Context(), &snapshotReader{stream: stream}); err != nil {
 		return err
 	}
 
 	// Write the audit record only now, because the restore replaces the audit log too.
 	caller := auth.CallerFrom(stream.Context()).String()
-	err = dir.Audit(stream.Context(), caller, "directory restored", s.Config().Name, "from a saved snapshot")
+	err := dir.Audit(stream.Context(), caller, "directory restored", s.Config().Name, "from a saved snapshot")
 	if err != nil {
 		return fmt.Errorf("the directory was restored, but writing the audit record failed: %w", err)
 	}

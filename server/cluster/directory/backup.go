@@ -109,22 +109,21 @@ func (d *Directory) committedIndex(ctx context.Context) uint64 {
 	return status.GetConfirmedIndex()
 }
 
-// RestoreSnapshot replaces the whole cluster's state with a saved snapshot, after validating it. It
-// must run on the leader. Raft membership is unchanged, pending proposals are retried, and nodes
-// rejoin and repair their claims automatically. Purges stay in force, and every session moves to an
-// epoch that was never used.
+// RestoreSnapshot replaces the state of a cluster of one member with a saved snapshot, after
+// validating it. Pending proposals are retried, and nodes rejoin and repair their claims
+// automatically. Purges stay in force, and every session moves to an epoch that was never used.
 //
-// It returns paging.ErrCorrupt, paging.ErrIncompatible, paging.ErrNoSpace if the snapshot exceeds
-// MaxClaims, or paging.ErrUnavailable without leadership and a quorum.
+// It returns paging.ErrInvalid if the cluster has other members, paging.ErrCorrupt,
+// paging.ErrIncompatible, paging.ErrNoSpace if the snapshot exceeds MaxClaims, or
+// paging.ErrUnavailable if the replica does not lead yet.
 func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 	// Fail before reading the snapshot, which may be large, if the restore cannot succeed here.
+	current := d.current.Load()
+	if err := current.checkOnlyMember(); err != nil {
+		return err
+	}
 	if reason := d.StallReason(); reason != "" {
 		return fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
-	}
-
-	current := d.current.Load()
-	if reason := d.NoQuorumReason(); reason != "" {
-		return fmt.Errorf("the directory has %s: %w", reason, paging.ErrUnavailable)
 	}
 	if current.raft.State() != raft.Leader {
 		return fmt.Errorf("this node is not the directory leader: %w", paging.ErrUnavailable)
@@ -176,6 +175,11 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 		}
 		defer func() { <-current.restoring }()
 
+		// A node may have joined while the snapshot was read. From here on, applyChange gives none a vote.
+		if err := current.checkOnlyMember(); err != nil {
+			return outcome{err: err}
+		}
+
 		// No timeout: awaitRaft applies ctx.
 		meta := &raft.SnapshotMeta{Version: raft.SnapshotVersionMax, Size: size}
 		return outcome{err: raftError(current.raft.Restore(meta, f, 0))}
@@ -186,6 +190,20 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 	}
 	d.log.Warn("directory restored from a snapshot", "bytes", size)
 	return nil
+}
+
+// checkOnlyMember returns paging.ErrInvalid if the cluster has other members than this replica.
+//
+// Raft stores and loads a restored snapshot on the leader before any follower has it. If the others elected a new
+// leader in between, this replica would keep a state that was never committed, and could not follow them.
+func (r *replica) checkOnlyMember() error {
+	servers, _ := r.configuration()
+	if len(servers) <= 1 {
+		return nil
+	}
+	return fmt.Errorf("restore directory: the cluster has %d members, but a snapshot can be restored only in a new "+
+		`cluster of one; stop all nodes, and follow "If no replica is intact" in docs/reference/cluster.md: %w`,
+		len(servers), paging.ErrInvalid)
 }
 
 // readSnapshot decodes and validates a saved snapshot.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"io"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -23,76 +24,96 @@ import (
 // again, until the directory matches their inventories (the blocks that they hold).
 func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		tc := newCluster(t, 3)
-		tc.awaitVoters(t, 3)
-		r := rand.New(rand.NewPCG(testutil.Seed(t), 6))
-		notRestarted := statetest.NodeID(1)
-		restarted := statetest.NodeID(2)
-		inventories := map[ids.NodeID]*fakeInventory{}
-		claimers := map[ids.NodeID]*Claimer{}
-
-		// Two nodes publish their claims before the snapshot is saved.
-		for _, id := range []ids.NodeID{notRestarted, restarted} {
-			inventories[id] = newFakeInventory()
-			for range 500 {
-				inventories[id].set(statetest.RandomKey(r, 100_000), paging.PartsOf(0))
-			}
-			claimers[id] = startClaimer(t, tc, id, 1, inventories[id])
-			tc.waitForClaims(t, id, inventories[id], 10*time.Second)
-		}
-
-		var saved bytes.Buffer
-		if err := tc.node(notRestarted).SaveSnapshot(t.Context(), &saved); err != nil {
-			t.Fatal(err)
-		}
-
-		// After the snapshot, one node restarts and both change their inventories.
-		claimers[restarted].Close()
-		claimers[restarted] = startClaimer(t, tc, restarted, 2, inventories[restarted])
-		for id, inventory := range inventories {
-			for range 300 {
-				k := statetest.RandomKey(r, 100_000)
-				parts := paging.PartMask(r.Uint64N(2))
-				inventory.set(k, parts)
-				claimers[id].Set(k, runs.Claim{Parts: parts})
-			}
-
-			for k := range inventory.held { // release one arbitrary claim
-				inventory.set(k, paging.PartSet{})
-				claimers[id].Set(k, runs.Claim{})
-				break
-			}
-			tc.waitForClaims(t, id, inventory, 10*time.Second)
-		}
-
-		// The restore discards those changes, so the nodes must publish them again.
-		leader := tc.leader(t, 5*time.Second)
-		if err := tc.node(leader).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes())); err != nil {
-			t.Fatal(err)
-		}
-
-		for id, inventory := range inventories {
-			tc.waitForClaims(t, id, inventory, 15*time.Second)
-		}
-
-		tc.awaitSameState(t, 10*time.Second)
-		tc.upNodes()[0].dir.Read(func(s *dirstate.State) {
-			if got := nodeRecord(s, restarted).Incarnation; got != 2 {
-				t.Errorf("the restarted node has incarnation %d, want 2", got)
-			}
+	for name, incarnation := range map[string]ids.Incarnation{"same process": 1, "restarted": 2} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { restoreAfterChanges(t, incarnation) })
 		})
+	}
+}
 
-		// New claims still work.
-		for id, inventory := range inventories {
-			k := statetest.RandomKey(r, 100_000)
-			inventory.set(k, paging.PartMask(3))
-			claimers[id].Set(k, runs.Claim{Parts: paging.PartMask(3)})
-			tc.waitForClaims(t, id, inventory, 5*time.Second)
+func restoreAfterChanges(t *testing.T, incarnation ids.Incarnation) {
+	tc, id := newCluster(t, 1), statetest.NodeID(1)
+	r := rand.New(rand.NewPCG(testutil.Seed(t), 6))
+	inventory := newFakeInventory()
+	for range 500 {
+		inventory.set(statetest.RandomKey(r, 100_000), paging.PartsOf(0))
+	}
+	claimer := startClaimer(t, tc, id, 1, inventory)
+	tc.waitForClaims(t, id, inventory, 10*time.Second)
+
+	var saved bytes.Buffer
+	must(t, tc.node(id).SaveSnapshot(t.Context(), &saved))
+
+	// After the snapshot, the node may restart, and changes its inventory.
+	if incarnation > 1 {
+		claimer.Close()
+		claimer = startClaimer(t, tc, id, uint64(incarnation), inventory)
+	}
+	set := func(k ids.BlockKey, parts paging.PartSet) {
+		inventory.set(k, parts)
+		claimer.Set(k, runs.Claim{Parts: parts})
+	}
+	for range 300 {
+		set(statetest.RandomKey(r, 100_000), paging.PartMask(r.Uint64N(2)))
+	}
+	for k := range inventory.held { // release one arbitrary claim
+		set(k, paging.PartSet{})
+		break
+	}
+	tc.waitForClaims(t, id, inventory, 10*time.Second)
+
+	// The restore discards those changes, so the node must publish them again.
+	must(t, tc.node(id).RestoreSnapshot(t.Context(), &saved))
+	tc.waitForClaims(t, id, inventory, 15*time.Second)
+	tc.node(id).Read(func(s *dirstate.State) {
+		if got := nodeRecord(s, id).Incarnation; got != incarnation {
+			t.Errorf("the node has incarnation %d, want %d", got, incarnation)
+		}
+	})
+
+	// Other nodes join the restored cluster, and new claims reach them.
+	tc.add(t)
+	tc.add(t)
+	tc.awaitVoters(t, 3)
+	set(statetest.RandomKey(r, 100_000), paging.PartMask(3))
+	tc.waitForClaims(t, id, inventory, 5*time.Second)
+	tc.awaitSameState(t, 10*time.Second)
+}
+
+// Raft could leave a replica behind if the leader changed during a restore. So a cluster with other members refuses
+// one, even if they join while the snapshot is being read.
+func TestRestoreNeedsAClusterOfOne(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc, first := newCluster(t, 1), statetest.NodeID(1)
+		var saved bytes.Buffer
+		must(t, tc.node(first).SaveSnapshot(t.Context(), &saved))
+		tc.propose(t, first, statetest.Join(statetest.NodeID(51), 1, "after"), 5*time.Second)
+
+		upload, uploader := io.Pipe()
+		restored := make(chan error, 1)
+		go func() { restored <- tc.node(first).RestoreSnapshot(t.Context(), upload) }()
+		synctest.Wait()
+		tc.add(t)
+		tc.add(t)
+		tc.awaitVoters(t, 3)
+		_, err := uploader.Write(saved.Bytes())
+		must(t, errors.Join(err, uploader.Close()))
+		if err := <-restored; !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("a restore during which nodes joined: got %v, want ErrInvalid", err)
 		}
 
-		if voters := tc.node(leader).Status().Voters; voters != 3 {
-			t.Errorf("got %d voters after the restore, want 3", voters)
+		tc.awaitSameState(t, 5*time.Second)
+		for _, node := range tc.upNodes() {
+			err := node.dir.RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
+			if !errors.Is(err, paging.ErrInvalid) {
+				t.Errorf("a restore on a %s: got %v, want ErrInvalid", node.dir.Status().Role, err)
+			}
+			node.dir.Read(func(state *dirstate.State) {
+				if !hasNode(state, statetest.NodeID(51)) {
+					t.Errorf("node %s reverted to an older state", node.id.Short())
+				}
+			})
 		}
 	})
 }
@@ -101,8 +122,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 func TestRestoreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		tc := newCluster(t, 3)
-		tc.awaitVoters(t, 3)
+		tc := newCluster(t, 1)
 		leader := tc.leader(t, 5*time.Second)
 		tc.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 		var saved, oversized, newerVersion bytes.Buffer
@@ -130,20 +150,18 @@ func TestRestoreRefused(t *testing.T) {
 		cancel()
 		for what, restore := range map[string]struct {
 			ctx  context.Context
-			node *Directory
 			data []byte
 			want error
 		}{
-			"on a follower":         {t.Context(), tc.otherRunningNode(leader), intact, paging.ErrUnavailable},
-			"flipped bit":           {t.Context(), leaderDir, flipped, paging.ErrCorrupt},
-			"truncated":             {t.Context(), leaderDir, intact[:len(intact)-1], paging.ErrCorrupt},
-			"trailing data":         {t.Context(), leaderDir, append(slices.Clone(intact), 0), paging.ErrCorrupt},
-			"empty":                 {t.Context(), leaderDir, nil, paging.ErrCorrupt},
-			"newer version":         {t.Context(), leaderDir, newerVersion.Bytes(), paging.ErrIncompatible},
-			"over the claim budget": {t.Context(), leaderDir, oversized.Bytes(), paging.ErrNoSpace},
-			"cancelled context":     {cancelled, leaderDir, intact, context.Canceled},
+			"flipped bit":           {t.Context(), flipped, paging.ErrCorrupt},
+			"truncated":             {t.Context(), intact[:len(intact)-1], paging.ErrCorrupt},
+			"trailing data":         {t.Context(), append(slices.Clone(intact), 0), paging.ErrCorrupt},
+			"empty":                 {t.Context(), nil, paging.ErrCorrupt},
+			"newer version":         {t.Context(), newerVersion.Bytes(), paging.ErrIncompatible},
+			"over the claim budget": {t.Context(), oversized.Bytes(), paging.ErrNoSpace},
+			"cancelled context":     {cancelled, intact, context.Canceled},
 		} {
-			err := restore.node.RestoreSnapshot(restore.ctx, bytes.NewReader(restore.data))
+			err := leaderDir.RestoreSnapshot(restore.ctx, bytes.NewReader(restore.data))
 			if !errors.Is(err, restore.want) {
 				t.Errorf("%s: got %v, want %v", what, err, restore.want)
 			}
@@ -158,16 +176,6 @@ func TestRestoreRefused(t *testing.T) {
 			})
 		}
 	})
-}
-
-// otherRunningNode returns a running node other than id.
-func (tc *testCluster) otherRunningNode(id ids.NodeID) *Directory {
-	for _, n := range tc.upNodes() {
-		if n.id != id {
-			return n.dir
-		}
-	}
-	return nil
 }
 
 // stateWithClaims returns a state in which one node has count claims.

@@ -13,7 +13,6 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // These tests check that a replica that is slow because it has a lot of work is not mistaken for
@@ -60,26 +59,11 @@ func TestLongRestore(t *testing.T) {
 	for what, stopDuringRestore := range map[string]bool{"runs to completion": false, "node is stopped": true} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				tc := newCluster(t, 3)
-				tc.awaitVoters(t, 3)
-
-				// Give a follower a snapshot store that takes 5 seconds to read, and make it the
-				// leader.
-				oldLeader := tc.leader(t, 5*time.Second)
-				leader := nodeAfter(oldLeader)
+				// Give the node a snapshot store that takes 5 seconds to read.
+				tc, leader := newCluster(t, 1), statetest.NodeID(1)
 				tc.kill(t, leader)
 				tc.disk(leader).delayNextSnapshot(5 * time.Second)
 				tc.start(t, leader, joinExisting)
-				tc.awaitVoters(t, 3)
-				tc.awaitSameState(t, 5*time.Second)
-				transfer := tc.configChange(topology.TransferLeadership, leader)
-				err := tc.node(oldLeader).applyChange(tc.node(oldLeader).current.Load(), transfer, 0)
-				if err != nil {
-					t.Fatal(err)
-				}
-
-				testutil.EventuallyWithin(t, 5*time.Second, "the slow node to become leader",
-					func() bool { return tc.leader(t, 5*time.Second) == leader })
 
 				// Save a snapshot, commit one more command, and restore the snapshot.
 				d := tc.node(leader)
@@ -98,18 +82,18 @@ func TestLongRestore(t *testing.T) {
 					tc.kill(t, leader)
 				}
 
-				err = <-done
+				err := <-done
 				if took := time.Since(start); took < 5*time.Second {
 					t.Errorf("test setup: the restore took %v, want at least 5s", took)
 				}
 				if stopDuringRestore {
-					return
-				}
-				if err != nil || d.StallReason() != "" {
+					tc.start(t, leader, joinExisting)
+					d = tc.node(leader)
+					must(t, d.Barrier(t.Context()))
+				} else if err != nil || d.StallReason() != "" {
 					t.Errorf("got restore error %v and StallReason() = %q, want neither", err, d.StallReason())
 				}
 
-				tc.awaitSameState(t, 10*time.Second)
 				d.Read(func(s *dirstate.State) {
 					if !hasNode(s, statetest.NodeID(50)) || hasNode(s, statetest.NodeID(51)) {
 						t.Error("the state is not the one that was saved")

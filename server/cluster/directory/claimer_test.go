@@ -394,9 +394,7 @@ func TestClaimsOutliveAFailedAppend(t *testing.T) {
 func TestClaimsAfterTwoRestores(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		tc := newCluster(t, 3)
-		tc.awaitVoters(t, 3)
-		id := statetest.NodeID(2)
+		tc, id := newCluster(t, 1), statetest.NodeID(1)
 		save := func() *bytes.Buffer {
 			b := &bytes.Buffer{}
 			if err := tc.node(tc.leader(t, 5*time.Second)).SaveSnapshot(t.Context(), b); err != nil {

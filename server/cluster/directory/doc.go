@@ -28,6 +28,8 @@
 //   - applyLogRules: a late or repeated request deletes acknowledged entries, applies uncommitted
 //     ones or brings back an old configuration (hashicorp/raft#697). Its truncateLog depends on the
 //     library's internals. TestFollowerObeysTheLogRules, TestLateSnapshotKeepsAcknowledgedEntries.
+//   - checkOnlyMember: the library loads a restored snapshot before it is committed, so a leader that
+//     is deposed meanwhile is left behind. TestRestoreNeedsAClusterOfOne.
 //   - discardReplacedLog: after a crash during the installation of a snapshot, the log refuses every
 //     further entry. TestLogContinuesAfterAnInterruptedSnapshotInstall.
 //

@@ -329,50 +329,31 @@ func TestFailedLogReopenIsRetried(t *testing.T) {
 	})
 }
 
-// A leader that cannot read back a restored snapshot steps down instead of crashing.
+// A node that cannot read back a restored snapshot does not crash, and leads again once its disk is repaired.
 func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		tc := newCluster(t, 3)
-		tc.awaitVoters(t, 3)
-		leader := tc.leader(t, 5*time.Second)
+		tc, id := newCluster(t, 1), statetest.NodeID(1)
 		var saved bytes.Buffer
-		if err := tc.node(leader).SaveSnapshot(t.Context(), &saved); err != nil {
-			t.Fatal(err)
-		}
+		must(t, tc.node(id).SaveSnapshot(t.Context(), &saved))
 
-		// Restart the node with a snapshot store that cannot be read, and make it the leader again.
-		tc.kill(t, leader)
-		disk := tc.disk(leader)
+		// Restart the node with a snapshot store that cannot be read.
+		tc.kill(t, id)
+		disk := tc.disk(id)
 		healthy := disk.snapshots
 		disk.snapshots = unreadableSnapshots{healthy}
-		tc.start(t, leader, joinExisting)
-		tc.awaitSameState(t, 10*time.Second)
-		transfer := tc.configChange(topology.TransferLeadership, leader)
-		if d := tc.node(tc.leader(t, 5*time.Second)); d != tc.node(leader) {
-			testutil.EventuallyWithin(t, 10*time.Second, "the handover to the node with the bad disk",
-				func() bool { return d.applyChange(d.current.Load(), transfer, 0) == nil })
-		}
+		tc.start(t, id, joinExisting)
+		tc.leader(t, 5*time.Second)
 
-		testutil.EventuallyWithin(t, 5*time.Second, "the node to become leader",
-			func() bool { return tc.leader(t, 5*time.Second) == leader })
-
-		// The restore fails, another node takes over, and the node rejoins after a repair.
-		if err := tc.node(leader).RestoreSnapshot(t.Context(), &saved); !errors.Is(err, paging.ErrUnavailable) {
+		if err := tc.node(id).RestoreSnapshot(t.Context(), &saved); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("RestoreSnapshot: got %v, want ErrUnavailable", err)
 		}
-
-		tc.propose(t, nodeAfter(leader), statetest.Join(statetest.NodeID(50), 1, "after"),
-			5*time.Second)
-		tc.repairAndAwaitRejoin(t, leader, func() {
+		tc.repairAndAwaitRejoin(t, id, func() {
 			disk.mu.Lock()
 			disk.snapshots = healthy
 			disk.mu.Unlock()
-
-			// The node restarts from the restored snapshot, which was never committed. Its digest
-			// then differs from the others', and the replica is rebuilt.
-			time.Sleep(6 * minDigestInterval)
 		})
+		tc.propose(t, id, statetest.Join(statetest.NodeID(50), 1, "after"), 5*time.Second)
 	})
 }
 

@@ -74,8 +74,7 @@ func (e entryID) contradicts(other entryID) bool {
 
 // committedHistory is what a replica knows to be committed. Every later leader must have all of it.
 type committedHistory struct {
-	// last is the latest command that the replica has applied. A snapshot does not count: Raft loads and sends the
-	// one of "snapshot restore" before it is committed, and the next leader may rightly lack it.
+	// last is the latest command that the replica has applied. Loading a snapshot does not change it.
 	last entryID
 	log  raft.LogStore
 }

@@ -2,9 +2,7 @@ package directory
 
 import (
 	"bytes"
-	"context"
 	"errors"
-	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -186,41 +184,6 @@ func TestOutdatedRequestsAreNoDivergence(t *testing.T) {
 		}
 		if err := tc.node(spare).Barrier(t.Context()); err != nil {
 			t.Error(err)
-		}
-	})
-}
-
-// A leader loads a saved snapshot, and is cut off before any other node has it. Its successor uses the same index.
-func TestInterruptedSnapshotRestoreIsNoDivergence(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		tc := newCluster(t, 3)
-		tc.awaitVoters(t, 3)
-		leader := tc.leader(t, 5*time.Second)
-		d, others := tc.node(leader), []ids.NodeID{nodeAfter(leader), nodeAfter(nodeAfter(leader))}
-		cutOff := func(down bool) {
-			for _, id := range others {
-				tc.setLinkDown(leader, id, down)
-			}
-		}
-
-		var saved bytes.Buffer
-		if err := d.SaveSnapshot(t.Context(), &saved); err != nil {
-			t.Fatal(err)
-		}
-		d.onReplaced.Store(new(func() { cutOff(true) }))
-		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
-		defer cancel()
-		if err := d.RestoreSnapshot(ctx, &saved); err == nil {
-			t.Fatal("the restore was committed")
-		}
-		d.onReplaced.Store(nil)
-
-		tc.propose(t, others[0], tickCommand(false), 10*time.Second)
-		cutOff(false)
-		time.Sleep(5 * time.Second)
-		if slices.ContainsFunc(tc.upNodes(), func(n *testNode) bool { return n.dir.Err() != nil }) {
-			t.Errorf("a replica has stopped; the former leader's error is %v", d.Err())
 		}
 	})
 }

@@ -507,3 +507,13 @@ func TestRecoverKeepsTheWholeLog(t *testing.T) {
 		})
 	})
 }
+
+// otherRunningNode returns a running node other than id.
+func (tc *testCluster) otherRunningNode(id ids.NodeID) *Directory {
+	for _, n := range tc.upNodes() {
+		if n.id != id {
+			return n.dir
+		}
+	}
+	return nil
+}

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/topology"
@@ -325,6 +326,10 @@ func (d *Directory) makeChange(r *replica, index uint64, change topology.Change)
 
 // applyChange makes a change, provided that the configuration is still at index.
 func (d *Directory) applyChange(r *replica, c topology.Change, index uint64) error {
+	if isRestoring := len(r.restoring) > 0; isRestoring { // see checkOnlyMember
+		return fmt.Errorf("a snapshot is being restored, or the replica is closing: %w", paging.ErrUnavailable)
+	}
+
 	id := replicaID{c.Node, c.Instance}.raftID()
 	address := raft.ServerAddress(id)
 	switch c.Kind {

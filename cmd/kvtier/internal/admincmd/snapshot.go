@@ -14,7 +14,6 @@ import (
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/units"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 )
 
@@ -224,18 +223,18 @@ func createFile(path string, write func(*os.File) (int64, error)) (n int64, err 
 
 func newSnapshotRestore(out *cli.Output) *cobra.Command {
 	var target cli.Target
-	var force bool
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
 		Short: "Replace the cluster directory with a snapshot",
-		Long: `Replace the directory of the whole cluster with a snapshot. Run it against the Raft leader.
-Nodes then register again and rebuild their claims from what they hold.
+		Long: `Replace the directory of a cluster with a snapshot. The node must be the cluster's only member,
+as it is after "kvtier cluster init --force". Start the other nodes afterwards. They register
+again and rebuild their claims from what they hold.
 
 Sessions opened since the snapshot are lost, migrated sessions return to their earlier
 owner, and newer audit records are discarded. Purges stay in force, and every session moves to
 a new epoch. Use this only if no replica is intact; otherwise "kvtier cluster recover" loses
-less. If other nodes are running, --force is required.`,
-		Example: "  kvtier snapshot restore directory.snap\n  kvtier snapshot restore directory.snap --force",
+less.`,
+		Example: "  kvtier snapshot restore directory.snap",
 		Args:    cli.OneArg("a snapshot file"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			f, err := os.Open(args[0])
@@ -245,16 +244,6 @@ less. If other nodes are running, --force is required.`,
 			defer f.Close()
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				// A restore discards newer state, so refuse by default while other nodes are
-				// running.
-				if !force {
-					if status, err := a.Status(ctx); err != nil {
-						return err
-					} else if err := checkRestorable(status.Cluster); err != nil {
-						return err
-					}
-				}
-
 				restored, err := a.RestoreSnapshot(ctx, f)
 				if err != nil {
 					return err
@@ -272,15 +261,5 @@ less. If other nodes are running, --force is required.`,
 	}
 
 	target.Bind(cmd)
-	cmd.Flags().BoolVar(&force, "force", false, "restore even if other nodes are running")
 	return cmd
-}
-
-// checkRestorable refuses to overwrite the directory of a live cluster.
-func checkRestorable(c *kvtierv1.ClusterStatus) error {
-	if c == nil || c.NodesSeen <= 1 {
-		return nil
-	}
-	return fmt.Errorf("%d nodes are running, and restoring would discard newer session changes and audit records; "+
-		"back up with kvtier snapshot save FILE, then use --force", c.NodesSeen)
 }

@@ -1,24 +1,11 @@
 package admincmd
 
 import (
-	"errors"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
-
-func TestRestoreOfLiveClusterRequiresForce(t *testing.T) {
-	if err := errors.Join(checkRestorable(nil), checkRestorable(&kvtierv1.ClusterStatus{NodesSeen: 1})); err != nil {
-		t.Error(err)
-	}
-	if err := checkRestorable(&kvtierv1.ClusterStatus{NodesSeen: 3}); err == nil ||
-		!strings.Contains(err.Error(), "--force") {
-		t.Errorf("restore with three live nodes: got %v, want an error that mentions --force", err)
-	}
-}
 
 func TestSaveKeepsFileCreatedMeanwhile(t *testing.T) {
 	dir := t.TempDir()
