@@ -1,8 +1,10 @@
 package server_test
 
 import (
+	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/pem"
 	"errors"
 	"os"
 	"path/filepath"
@@ -424,4 +426,67 @@ func TestClusterMutualTLS(t *testing.T) {
 	write(t, local, ns, more)
 	testutil.Eventually(t, "the other node sees the new blocks",
 		func() bool { return fetchPrefix(t, remote, ns, more, twoParts) == len(more) })
+}
+
+// A certificate that stops working in a running cluster is reported as the cause, on both nodes.
+func TestHealthNamesCertificateFaults(t *testing.T) {
+	t.Parallel()
+	for cause, breakCertificate := range map[string]func(t *testing.T, ca *testCA, files config.TLS){
+		"unknown CA": func(t *testing.T, _ *testCA, files config.TLS) {
+			t.Helper()
+			newTestCA(t, "c").writeNodeFiles(files, "two")
+		},
+
+		// A node never loads an expired certificate in the place of a valid one, so the CA that it trusts expires.
+		"expired": func(t *testing.T, ca *testCA, files config.TLS) {
+			t.Helper()
+			key := must(tls.X509KeyPair(ca.pair.Cert, ca.pair.Key)).PrivateKey
+			expired := *ca.pair.Leaf
+			expired.NotBefore, expired.NotAfter = time.Now().Add(-2*time.Hour), time.Now().Add(-time.Hour)
+			der := must(x509.CreateCertificate(rand.Reader, &expired, &expired, expired.PublicKey, key))
+			file := auth.File{Path: files.CA, Bytes: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})}
+			if err := auth.WriteFiles([]auth.File{file}, true /* replace */); err != nil {
+				t.Fatal(err)
+			}
+		},
+	} {
+		t.Run(cause, func(t *testing.T) {
+			t.Parallel()
+			ca, gossipKey := newTestCA(t, "c"), filepath.Join(t.TempDir(), "gossip.key")
+			if err := os.WriteFile(gossipKey, []byte(auth.NewGossipKey()), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			start := func(name, join string) testNode {
+				cfg := clusterConfig(t, join)
+				cfg.Name, cfg.TLS, cfg.GossipKey = name, tlsFiles(t), gossipKey
+				ca.writeNodeFiles(cfg.TLS, name)
+				return startNode(t, cfg)
+			}
+			first := start("one", "")
+			second := start("two", first.PeerAddr())
+			adminClient := first.adminClient(t)
+			isHealthy := func() bool {
+				health := must(adminClient.Health(t.Context()))
+				return health.Healthy && health.Nodes == 2
+			}
+			testutil.Eventually(t, "the cluster is healthy", isHealthy)
+
+			breakCertificate(t, ca, second.Config.TLS)
+			testutil.Eventually(t, "health names the cause for both directions", func() bool {
+				problems, named := must(adminClient.Health(t.Context())).Problems, 0
+				for _, problem := range problems {
+					if strings.Contains(problem, "firewall") {
+						t.Fatalf("health suggests a firewall: %q", problems)
+					}
+					if strings.Contains(problem, "cannot reach") && strings.Contains(problem, cause) {
+						named++
+					}
+				}
+				return named == 2
+			})
+
+			ca.writeNodeFiles(second.Config.TLS, "two")
+			testutil.Eventually(t, "the cluster has healed", isHealthy)
+		})
+	}
 }

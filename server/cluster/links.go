@@ -20,6 +20,8 @@ import (
 const (
 	// linkProbeBytes is far above any MTU, so that a path that loses large packets fails the probe.
 	linkProbeBytes = 64 << 10
+	// tlsFailureByte is set in a reply if a certificate makes the peer's own probes fail.
+	tlsFailureByte = 9
 
 	linkProbeInterval = 5 * time.Second
 	linkRetryInterval = time.Second // for a link that is failing
@@ -58,6 +60,7 @@ type link struct {
 	probedAt     time.Time // when the latest probe ended
 	failingSince time.Time
 	lastErr      error
+	peerFailsTLS bool           // a certificate is the cause of PeerFailures
 	clockOffset  *time.Duration // how far the peer's clock is ahead; nil unless the latest probe measured it
 
 	gossipFailures int // in a row
@@ -151,6 +154,7 @@ func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[t
 // probeReply is what a successful probe learns about the peer.
 type probeReply struct {
 	failures    int            // of its own probes of this node
+	failsTLS    bool           // a certificate is their cause
 	clockOffset *time.Duration // how far its clock is ahead; nil if the probe has failed
 }
 
@@ -162,6 +166,9 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (reply probeRepl
 	conn, err := m.mux.DialKind(ctx, id, peer.Probe)
 	if refused, ok := errors.AsType[*peer.RefusedError](err); ok && refused.Reason == peer.WrongVersion {
 		return reply, refused
+	}
+	if tlsErr, ok := errors.AsType[*peer.TLSError](err); ok {
+		return reply, tlsErr
 	}
 	if err != nil {
 		return reply, errNoConnection
@@ -177,12 +184,13 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (reply probeRepl
 	}
 
 	reply.failures = int(payload[0])
+	reply.failsTLS = payload[tlsFailureByte] != 0
 	peerTime := time.UnixMilli(int64(binary.LittleEndian.Uint64(payload[1:])))
 	reply.clockOffset = new(peerTime.Sub(m.clock()))
 	return reply, nil
 }
 
-// The two ways in which a probe can fail. With TLS, the handshake itself has large packets.
+// The two ways in which the network can make a probe fail. With TLS, the handshake itself has large packets.
 var (
 	errNoConnection = errors.New("connections to its peer port fail; " +
 		"check firewalls, routes, the MTU and peer-advertise")
@@ -202,6 +210,9 @@ func (m *linkMonitor) answerProbe(conn *peer.Conn) {
 	m.mu.Lock()
 	if l := m.links[conn.Node]; l != nil {
 		payload[0] = byte(min(l.Failures, math.MaxUint8))
+		if _, failsTLS := errors.AsType[*peer.TLSError](l.lastErr); failsTLS {
+			payload[tlsFailureByte] = 1
+		}
 	}
 	m.mu.Unlock()
 	binary.LittleEndian.PutUint64(payload[1:], uint64(m.clock().UnixMilli()))
@@ -213,7 +224,7 @@ func (m *linkMonitor) recordProbe(l *link, reply probeReply, err error) {
 	m.mu.Lock()
 	before, now := l.Link, time.Now()
 	l.Tested, l.probing, l.probedAt, l.lastErr = true, false, now, err
-	l.PeerFailures, l.clockOffset = reply.failures, reply.clockOffset
+	l.PeerFailures, l.peerFailsTLS, l.clockOffset = reply.failures, reply.failsTLS, reply.clockOffset
 	l.Failures++
 	if err == nil {
 		l.Failures = 0
@@ -268,6 +279,9 @@ func (m *linkMonitor) brokenLinks(self, address string) (problems []string) {
 		case l.BrokenOutbound():
 			problems = append(problems,
 				fmt.Sprintf("%s cannot reach %s at %s: %v", self, l.peer.Name, l.peer.PeerAddress, l.lastErr))
+		case l.BrokenInbound() && l.peerFailsTLS:
+			problems = append(problems, fmt.Sprintf("%s cannot reach %s, because the TLS handshake fails; "+
+				"kvtier status on %[1]s names the certificate's fault", l.peer.Name, self))
 		case l.BrokenInbound():
 			problems = append(problems, fmt.Sprintf("%s cannot reach %s, although %s can reach %s; "+
 				"check the firewall of the peer port, and that its advertised address %s is right (peer-advertise)",

@@ -3,12 +3,10 @@ package peer
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"syscall"
 	"time"
 
@@ -227,11 +225,7 @@ func (m *Mux) requestIntroduction(
 	}
 
 	h := hello{kind: discover, versions: m.cfg.Versions(), from: m.cfg.ID}
-	if _, err := conn.Write(h.encode()); err != nil {
-		return intro, nil, m.diagnoseHandshake(err)
-	}
-
-	reply, err := readWelcome(conn)
+	reply, err := exchangeHello(conn, &h)
 	switch {
 	case err != nil:
 		return intro, nil, m.diagnoseHandshake(err)
@@ -254,19 +248,15 @@ func (m *Mux) requestIntroduction(
 // diagnoseHandshake adds the likely cause to a failed handshake. Usually the two nodes disagree
 // about TLS.
 func (m *Mux) diagnoseHandshake(err error) error {
-	var unknownCA x509.UnknownAuthorityError
+	if tlsErr, ok := errors.AsType[*TLSError](explainTLS(err)); ok {
+		return fmt.Errorf("%w (%w)", tlsErr, paging.ErrDenied)
+	}
+
 	var notTLS tls.RecordHeaderError
-	var opErr *net.OpError
 	closedEarly := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, syscall.ECONNRESET)
 
 	var reason string
 	switch {
-	case errors.Is(err, errCertMismatch):
-		reason = "its certificate does not belong to a node of this cluster"
-	case errors.As(err, &unknownCA):
-		reason = "its certificate is not signed by this node's tls.ca; it may belong to another cluster"
-	case errors.As(err, &opErr) && opErr.Op == "remote error":
-		reason = "it rejected this node's certificate"
 	case errors.Is(err, errBadHandshake):
 		reason = "it is not a peer port"
 	case !errors.As(err, &notTLS) && !closedEarly:

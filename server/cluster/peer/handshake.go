@@ -2,6 +2,7 @@ package peer
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -284,14 +285,19 @@ func (m *Mux) validateHello(h *hello, certMatches func(ids.NodeID) bool) welcome
 	return w
 }
 
+// exchangeHello sends a hello and reads the welcome.
+func exchangeHello(c net.Conn, h *hello) (welcome, error) {
+	// A listener that rejects the dialer's certificate may have hung up already, so that the write
+	// fails. Its reason can still be read.
+	_, writeErr := c.Write(h.encode())
+	w, readErr := readWelcome(c)
+	return w, cmp.Or(readErr, writeErr)
+}
+
 // clientHandshake sends a hello and checks the welcome.
 func (m *Mux) clientHandshake(c net.Conn, kind Kind, to ids.NodeID) (release.Version, error) {
 	h := hello{kind: kind, versions: m.cfg.Versions(), from: m.cfg.ID, to: to, cluster: m.membership().Cluster}
-	if _, err := c.Write(h.encode()); err != nil {
-		return 0, err
-	}
-
-	w, err := readWelcome(c)
+	w, err := exchangeHello(c, &h)
 	version, compatible := h.versions.Negotiate(w.versions)
 	switch {
 	case err != nil:

@@ -321,7 +321,8 @@ func (m *Mux) acceptsKind(kind Kind) bool {
 
 // DialKind connects to a node within HandshakeTimeout. It returns a *RefusedError,
 // paging.ErrUnavailable if the address is unknown or nothing responds, paging.ErrDenied if a
-// different node responds, or paging.ErrClosed.
+// different node responds, or paging.ErrClosed. If a certificate is at fault, the error also holds
+// a *TLSError.
 func (m *Mux) DialKind(ctx context.Context, node ids.NodeID, kind Kind) (*Conn, error) {
 	if m.ctx.Err() != nil {
 		return nil, fmt.Errorf("peer port: %w", paging.ErrClosed)
@@ -382,7 +383,7 @@ func (m *Mux) connect(ctx context.Context, address string, node ids.NodeID, kind
 	}
 	if err != nil {
 		closeQuietly(raw)
-		return nil, errors.Join(err, ctx.Err())
+		return nil, errors.Join(explainTLS(err), ctx.Err())
 	}
 	return conn, nil
 }

@@ -141,3 +141,52 @@ func (t *TLS) verifyServer(chain []*x509.Certificate, roots *x509.CertPool, node
 	}
 	return nil
 }
+
+// TLSError reports that a node was reached, but that one side did not accept the other's certificate.
+type TLSError struct {
+	Reason string // the cause and its remedy, where "it" is the other node
+	Err    error
+}
+
+// Error implements error.
+func (e *TLSError) Error() string { return fmt.Sprintf("connected, but %s: %v", e.Reason, e.Err) }
+
+// Unwrap returns the error of the handshake.
+func (e *TLSError) Unwrap() error { return e.Err }
+
+// explainTLS returns a *TLSError if a certificate has made a dialer's handshake fail, and otherwise err.
+func explainTLS(err error) error {
+	invalid, isInvalid := errors.AsType[x509.CertificateInvalidError](err)
+	_, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err)
+
+	// The listener gives its reason in an alert, whose type crypto/tls does not export.
+	var alert string
+	if opErr, ok := errors.AsType[*net.OpError](err); ok && opErr.Op == "remote error" {
+		alert = opErr.Err.Error()
+	}
+
+	var reason string
+	switch {
+	case errors.Is(err, errCertMismatch):
+		reason = "its certificate does not belong to that node of this cluster"
+	case isUnknownCA:
+		reason = "its certificate is not signed by this node's tls.ca (unknown CA); " +
+			"it may belong to another cluster, or one node has missed a replacement of the CA"
+	case isInvalid && invalid.Reason == x509.Expired:
+		reason = "its certificate or CA has expired; renew it, or correct the clocks"
+	case isInvalid:
+		reason = "its certificate is not valid for a node; issue a new one with kvtier cert issue --node"
+	case strings.Contains(alert, "expired certificate"):
+		reason = "it rejected this node's certificate or CA as expired; renew it, or correct the clocks"
+
+	// A dialer sends no certificate at all if the listener names only other CAs.
+	case strings.Contains(alert, "unknown certificate authority"), strings.Contains(alert, "certificate required"):
+		reason = "it rejected this node's certificate, which is not signed by its tls.ca (unknown CA); " +
+			"give both nodes the same CAs"
+	case alert != "":
+		reason = "it rejected this node's certificate"
+	default:
+		return err
+	}
+	return &TLSError{Reason: reason, Err: err}
+}

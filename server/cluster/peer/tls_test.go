@@ -3,6 +3,7 @@ package peer
 import (
 	"crypto/x509"
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
@@ -31,21 +32,31 @@ func TestCertificates(t *testing.T) {
 		tls      *TLS
 		refusal  Refusal // node 1's response when node 2 dials
 		dialable bool    // node 1 can dial node 2
+		cause    string  // in the error of each dial that fails
 	}{
-		{"valid certificate", issueTLS(ca, NodeName(node2), nil), NotRefused, true},
-		{"certificate of another node", issueTLS(ca, NodeName(ids.NodeID{3}), nil), WrongName, false},
-		{"wildcard certificate", issueTLS(ca, "*.node.kvtier", nil), WrongName, false},
-		{"expired certificate", issueTLS(ca, NodeName(node2), makeExpired), NoTLS, false},
-		{"server-only certificate", issueTLS(ca, NodeName(node2), makeServerOnly), NoTLS, true},
-		{"certificate from another CA", fromOtherCA, NoTLS, false},
-		{"no certificate", nil, NoTLS, false},
+		{"valid certificate", issueTLS(ca, NodeName(node2), nil), NotRefused, true, ""},
+		{"certificate of another node", issueTLS(ca, NodeName(ids.NodeID{3}), nil), WrongName, false, ""},
+		{"wildcard certificate", issueTLS(ca, "*.node.kvtier", nil), WrongName, false, ""},
+		{"expired certificate", issueTLS(ca, NodeName(node2), makeExpired), NoTLS, false, "expired; renew it"},
+		{"server-only certificate", issueTLS(ca, NodeName(node2), makeServerOnly), NoTLS, true, "it rejected"},
+		{"certificate from another CA", fromOtherCA, NoTLS, false, "unknown CA"},
+		{"no certificate", nil, NoTLS, false, ""},
 	} {
 		t.Run(tc.what, func(t *testing.T) {
 			nodes := newCluster(t, nil) // use TCP: on an unbuffered pipe, the TLS alert and the hello would deadlock
 			validTLS := issueTLS(ca, NodeName(ids.NodeID{1}), nil)
 			first := nodes.addNode(1, func(cfg *MuxConfig) { cfg.TLS = validTLS })
 			second := nodes.addNode(2, func(cfg *MuxConfig) { cfg.TLS = tc.tls })
+			checkCause := func(err error) {
+				t.Helper()
+				tlsErr, isTLS := errors.AsType[*TLSError](err)
+				if err != nil && tc.cause != "" && (!isTLS || !strings.Contains(tlsErr.Reason, tc.cause)) {
+					t.Errorf("got %v, want a TLSError with %q", err, tc.cause)
+				}
+			}
+
 			conn, err := second.mux.Dial(t.Context(), first.id)
+			checkCause(err)
 			if (err == nil) != (tc.refusal == NotRefused) {
 				t.Fatalf("dial to node 1: got %v, want refusal %q", err, tc.refusal)
 			}
@@ -57,6 +68,7 @@ func TestCertificates(t *testing.T) {
 			}
 
 			conn, err = first.mux.Dial(t.Context(), second.id)
+			checkCause(err)
 			if (err == nil) != tc.dialable {
 				t.Fatalf("dial from node 1: got %v, want success = %v", err, tc.dialable)
 			}
