@@ -154,3 +154,20 @@ func (h *Hierarchy) Disks() []DiskStatus {
 	}
 	return statuses
 }
+
+// evictRecalledFromDisksLocked evicts the blocks in the space that the disks are giving back to their file systems.
+// A pinned block is named again at the next call.
+func (h *Hierarchy) evictRecalledFromDisksLocked() {
+	c := h.catalog
+	for _, d := range c.disks {
+		if d.driver == nil {
+			continue
+		}
+		for _, owner := range d.driver.Recalled() {
+			if b := c.index.at(owner); c.disk.evictable(b) {
+				c.evict(c.disk, b, c.index.namespaceOf(b).allParts, evictRecalled)
+				h.mu.costSinceAcquire += allocCost
+			}
+		}
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 )
 
@@ -19,6 +20,21 @@ func IsChild() bool { return os.Getenv(childEnv) != "" }
 // test body. In the parent it reports the child's result and returns false.
 func InChild(t *testing.T) bool {
 	t.Helper()
+	return inChild(t, nil)
+}
+
+// InMountNamespace is InChild for a test that mounts file systems. Only the child sees them, and they end with it.
+// Without root, the test is skipped.
+func InMountNamespace(t *testing.T) bool {
+	t.Helper()
+	if os.Geteuid() != 0 {
+		t.Skip("a mount namespace needs root")
+	}
+	return inChild(t, &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS})
+}
+
+func inChild(t *testing.T, attributes *syscall.SysProcAttr) bool {
+	t.Helper()
 	if IsChild() {
 		return true
 	}
@@ -27,6 +43,7 @@ func InChild(t *testing.T) bool {
 
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v")
 	cmd.Env = append(os.Environ(), childEnv+"=1")
+	cmd.SysProcAttr = attributes
 	out, err := cmd.CombinedOutput()
 	if err != nil || !strings.Contains(string(out), "--- PASS: "+t.Name()) {
 		t.Errorf("child process: %v\n%s", err, out)

@@ -27,8 +27,9 @@ type allocator struct {
 	segments     map[paging.ExtentID]*segmentSlots
 	holesByStart *btree.BTreeG[hole]
 	holesBySize  *btree.BTreeG[hole]
-	usedBytes    int64       // total size of all slots, including padding
-	cursor       storage.Ref // where the next reclaim begins
+	usedBytes    int64             // total size of all slots, including padding
+	recalled     []paging.ExtentID // segments that have no holes, however empty they are; see recall
+	cursor       storage.Ref       // where the next reclaim begins
 }
 
 // hole is a maximal run of free units in a segment.
@@ -40,10 +41,11 @@ func (h hole) units() storage.Ref { return h.end - h.start }
 // zoneUnits units, each with a sorted list of the slots that start in it. This bounds the cost of
 // an insertion.
 type segmentSlots struct {
-	bounds    hole // spans the entire segment
-	slotCount int
-	zones     [][]slot
-	unerased  []bool // by zone: its free space may hold bytes of pages
+	bounds     hole // spans the entire segment
+	slotCount  int
+	isRecalled bool
+	zones      [][]slot
+	unerased   []bool // by zone: its free space may hold bytes of pages
 }
 
 const zoneUnits = 8192
@@ -84,6 +86,24 @@ func (a *allocator) addSegment(id paging.ExtentID, bytes int64) {
 func (a *allocator) removeSegment(id paging.ExtentID) {
 	a.removeHole(a.segments[id].bounds)
 	delete(a.segments, id)
+	a.recalled = slices.DeleteFunc(a.recalled, func(other paging.ExtentID) bool { return other == id })
+}
+
+// recall ends the allocation in a segment for good. Its slots stay until they are freed.
+func (a *allocator) recall(id paging.ExtentID) {
+	s := a.segments[id]
+	s.isRecalled = true
+	a.recalled = append(a.recalled, id)
+
+	for h, ok := a.holeFrom(s.bounds.start); ok && h.start < s.bounds.end; h, ok = a.holeFrom(h.end) {
+		a.removeHole(h)
+	}
+}
+
+// isRecalled reports whether a segment has been recalled.
+func (a *allocator) isRecalled(id paging.ExtentID) bool {
+	s := a.segments[id]
+	return s != nil && s.isRecalled
 }
 
 // emptySegments returns the segments without slots, in ascending order.
@@ -198,6 +218,10 @@ func (a *allocator) freeErased(r storage.Ref) {
 	s.slotCount--
 	a.usedBytes -= int64(roundUp(int(bytes)))
 
+	if s.isRecalled {
+		return
+	}
+
 	// Merge the freed space with the holes on either side.
 	h := hole{r, r + unitsOf(bytes)}
 	if before, ok := a.holeAt(h.start - 1); ok {
@@ -301,7 +325,7 @@ func (c *reclaimScan) done() bool {
 // segment, and updates the best candidate.
 func (c *reclaimScan) scanSegment(from storage.Ref) {
 	segment := c.alloc.segments[locationOf(from).Extent]
-	if segment.bounds.units() < c.units {
+	if segment.isRecalled || segment.bounds.units() < c.units {
 		return
 	}
 

@@ -29,6 +29,9 @@ type Config struct {
 	// KeepFreePercent is the share of the file system that new segments leave free for other
 	// programs. The index may still use that space.
 	KeepFreePercent int64
+	// Reserve, if set, returns the bytes of the file system that must stay free. The tier gives up
+	// pages when another program takes that space. It is called several times per second.
+	Reserve func() int64
 	// SegmentBytes is the size of new segment files. The default is 256 MiB, clamped to between
 	// 1/4096 and 1/16 of the budget. It grows to fit the largest page.
 	SegmentBytes int64

@@ -40,11 +40,12 @@
 // Write errors, a full disk or a hung disk put the tier in bypass. Store then fails fast with
 // paging.ErrUnavailable, Load keeps working, and the tier probes until writes succeed again. Index
 // writes wait for space on a full disk. A corrupt index or a change of owner resets the tier. A disk
-// that is wiped, removed or unreadable is reported by Tier.Lost.
+// that is wiped, removed or unreadable is reported by Tier.Lost. With Config.Reserve, the tier deletes
+// segments before another program can fill the file system (reserve.go).
 //
 // # Goroutines
 //
 // The Tier runs Config.ReadDepth readers, Config.WriteDepth writers, a committer, a preallocator and
-// two health loops until Close. Each call into Pebble gets its own goroutine. A hung I/O keeps its
-// goroutine until the kernel returns.
+// two health loops until Close, and with Config.Reserve a loop that keeps it. Each call into Pebble
+// gets its own goroutine. A hung I/O keeps its goroutine until the kernel returns.
 package nvme

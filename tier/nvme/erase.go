@@ -70,13 +70,13 @@ func (t *Tier) Erase(ctx context.Context) error {
 }
 
 // awaitSegmentDeletion waits until the files of retired segments are gone. Overwriting a large disk takes long, so
-// its empty segments are usually retired before their turn.
+// its empty segments are usually retired before their turn. A recalled segment is not overwritten at all.
 func (t *Tier) awaitSegmentDeletion(ctx context.Context) error {
 	for {
 		t.mu.Lock()
-		err, pending := t.stateErrorLocked(), t.deletingBytes
+		err, isPending := t.stateErrorLocked(), t.deletingBytes > 0 || t.isRecalling
 		t.mu.Unlock()
-		if err != nil || pending == 0 {
+		if err != nil || !isPending {
 			return err
 		}
 

@@ -6,6 +6,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/storage"
 )
@@ -111,6 +112,12 @@ func (t *Tier) grow(timer *ioTimer) (*segment, error) {
 	if room := free - t.cfg.headroomBytes; room < t.growBytes {
 		return nil, fmt.Errorf("the file system has %d bytes free, a segment needs %d and the index %d: %w",
 			free, t.growBytes, t.cfg.headroomBytes, paging.ErrNoSpace)
+	}
+	if t.cfg.Reserve != nil {
+		if reserve := t.cfg.Reserve(); free-t.cfg.headroomBytes-t.growBytes < reserve {
+			return nil, fmt.Errorf("another segment would use the %s that the data directory needs on this file "+
+				"system; free some space or lower nvme: %w", units.FormatBytes(reserve), paging.ErrNoSpace)
+		}
 	}
 
 	// Each timer.begin below restarts the hang timer, so that slow steps do not add up to a hang.

@@ -262,13 +262,17 @@ func (t *Tier) probeRead(timer *ioTimer, suspect *segment) error {
 	other := suspect
 	t.mu.Lock()
 	for _, s := range t.segments {
-		if s != suspect && s.writtenSlot != 0 {
+		if s != suspect && s.writtenSlot != 0 && !t.alloc.isRecalled(s.id) {
 			other = s
 			break
 		}
 	}
 	offset := int64(locationOf(other.writtenSlot).Offset)
+	mayBeTruncated := t.alloc.isRecalled(other.id)
 	t.mu.Unlock()
+	if mayBeTruncated { // a failed read would say nothing about the disk
+		return nil
+	}
 
 	b := t.bounceBuffers.get()
 	defer t.bounceBuffers.put(b)

@@ -73,10 +73,10 @@ const (
 // Open opens or creates a tier. Call Recover before storing or loading pages. ctx bounds the wait
 // for the disk.
 //
-// On error, all resources are released and existing data is untouched, with two exceptions. If the
-// disk hangs for a minute (paging.ErrIO), resources are released once it responds. If the index is
-// corrupt or incomplete, or the tier has another owner (paging.ErrCorrupt), the tier is wiped so
-// that the next Open starts empty.
+// On error, all resources are released and existing data is untouched, apart from the segments that
+// Config.Reserve has no room for, and with two more exceptions. If the disk hangs for a minute
+// (paging.ErrIO), resources are released once it responds. If the index is corrupt or incomplete, or
+// the tier has another owner (paging.ErrCorrupt), the tier is wiped so that the next Open starts empty.
 func Open(ctx context.Context, cfg Config) (*Tier, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -136,6 +136,11 @@ func open(ctx context.Context, cfg Config, heartbeat *atomic.Int64) (*Tier, erro
 
 // openContents opens the index and the segments.
 func (t *Tier) openContents(ctx context.Context, dir *directory, heartbeat *atomic.Int64) error {
+	if t.cfg.Reserve != nil {
+		if _, err := dir.makeRoom(t.vol, t.cfg.Reserve()); err != nil {
+			return fmt.Errorf("delete segments to free space: %w: %w", err, paging.ErrIO)
+		}
+	}
 	if err := t.prepareIndex(dir); err != nil {
 		return err
 	}
@@ -237,6 +242,9 @@ func (t *Tier) start() {
 	t.workers.Go(func() { t.preallocator(&t.writeTimers[t.cfg.WriteDepth+preallocatorTimer]) })
 	t.workers.Go(t.maintenanceLoop)
 	t.workers.Go(t.lossCheckLoop)
+	if t.cfg.Reserve != nil {
+		t.workers.Go(t.reserveLoop)
+	}
 }
 
 // How long Close waits for running I/O, normally and on a full disk.

@@ -51,6 +51,7 @@ type space struct {
 	pinnedDeadBytes  int64      // freed pages that are still being read
 	deletingBytes    int64      // segments being deleted
 	segmentsToDelete []*segment // segments waiting for the preallocator to delete them
+	isRecalling      bool       // recalled segments may still take space; see reserve.go
 
 	runningReads       map[*read]struct{}       // queued or running reads
 	readPins           map[storage.Ref]int32    // number of reads that use each slot
@@ -422,7 +423,7 @@ func (t *Tier) deleteSegments(timer *ioTimer, segments []*segment) {
 }
 
 // retireEmptySegmentsLocked queues empty segments for deletion if they are idle and exceed the
-// preallocation target, or if a larger segment needs their budget.
+// preallocation target, if a larger segment needs their budget, or if they are recalled.
 func (t *Tier) retireEmptySegmentsLocked(now time.Time) {
 	// Update the time since which each segment has been empty.
 	empty := t.alloc.emptySegments()
@@ -446,7 +447,7 @@ func (t *Tier) retireEmptySegmentsLocked(now time.Time) {
 		s := t.segments[id]
 		idle := emptyBytes-s.bytes >= t.cfg.PreallocateBytes && now.Sub(emptySince[id]) >= t.cfg.idleTimeout
 		tooSmall := t.waitingStores > 0 && excessBytes > 0 && s.bytes < t.segmentSize
-		if !idle && !tooSmall {
+		if !idle && !tooSmall && !t.alloc.isRecalled(id) {
 			continue
 		}
 

@@ -197,6 +197,11 @@ type Durable interface {
 	// evicted, and must not call the tier. ok is false if no such owners exist. Reclaim frees
 	// nothing itself.
 	Reclaim(bytes uint32, evictable func(owner uint32) bool) (owners []uint32, ok bool)
+
+	// Recalled returns owners whose slots are in space that the tier is giving back to its file
+	// system. The caller should evict them, because their pages will fail to load within seconds.
+	// An owner is returned until its slots are freed, and may be repeated.
+	Recalled() (owners []uint32)
 }
 
 // State is a tier's availability.

@@ -338,3 +338,6 @@ func (m *Map) Reclaim(bytes uint32, evictable func(owner uint32) bool) ([]uint32
 	}
 	return list, need <= 0
 }
+
+// Recalled implements storage.Durable. A Map shares no file system.
+func (m *Map) Recalled() []uint32 { return nil }

@@ -3041,8 +3041,12 @@ type NodeStatus struct {
 	HasMaxAge bool `protobuf:"varint,34,opt,name=has_max_age,json=hasMaxAge,proto3" json:"has_max_age,omitempty"`
 	// The advertised addresses that, according to its checks, do not lead to their nodes.
 	WrongAddresses []*Diagnosis `protobuf:"bytes,35,rep,name=wrong_addresses,json=wrongAddresses,proto3" json:"wrong_addresses,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Why its directory replica is isolated. Empty: it works, or did not respond in time.
+	StallReason string `protobuf:"bytes,36,opt,name=stall_reason,json=stallReason,proto3" json:"stall_reason,omitempty"`
+	// How little space its data directory has left. Empty: it has enough, or did not respond in time.
+	SpaceProblem  string `protobuf:"bytes,37,opt,name=space_problem,json=spaceProblem,proto3" json:"space_problem,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeStatus) Reset() {
@@ -3262,6 +3266,20 @@ func (x *NodeStatus) GetWrongAddresses() []*Diagnosis {
 		return x.WrongAddresses
 	}
 	return nil
+}
+
+func (x *NodeStatus) GetStallReason() string {
+	if x != nil {
+		return x.StallReason
+	}
+	return ""
+}
+
+func (x *NodeStatus) GetSpaceProblem() string {
+	if x != nil {
+		return x.SpaceProblem
+	}
+	return ""
 }
 
 // NodeTraffic holds a node's current load and its counters since startup.
@@ -7711,7 +7729,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\bwarnings\x18\t \x03(\tR\bwarnings\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xa9\a\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xf1\a\n" +
 	"\n" +
 	"NodeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
@@ -7744,7 +7762,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\fobject_store\x18\x15 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\x12#\n" +
 	"\rclock_problem\x18! \x01(\tR\fclockProblem\x12\x1e\n" +
 	"\vhas_max_age\x18\" \x01(\bR\thasMaxAge\x12=\n" +
-	"\x0fwrong_addresses\x18# \x03(\v2\x14.kvtier.v1.DiagnosisR\x0ewrongAddresses\"\xef\x02\n" +
+	"\x0fwrong_addresses\x18# \x03(\v2\x14.kvtier.v1.DiagnosisR\x0ewrongAddresses\x12!\n" +
+	"\fstall_reason\x18$ \x01(\tR\vstallReason\x12#\n" +
+	"\rspace_problem\x18% \x01(\tR\fspaceProblem\"\xef\x02\n" +
 	"\vNodeTraffic\x12 \n" +
 	"\vattachments\x18\x01 \x01(\rR\vattachments\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\x04R\x06leases\x12\x18\n" +

@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -135,6 +136,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		Problems:      brokenLinks(nodes), // first, because they may be the cause of the others
 		Warnings:      cordonWarnings(nodes),
 	}
+	addSpaceProblems(out, nodes)
 	if quorumErr != nil {
 		out.Problems = append(out.Problems, "the directory cannot commit: "+quorumErr.Error())
 	} else {
@@ -143,7 +145,11 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 
 	// List the other problems: unhealthy voters, nodes that are not ready, and sessions without a backup.
 	for _, id := range voters.Unhealthy {
-		out.Problems = append(out.Problems, fmt.Sprintf("voter %s (%s) is not working", dir.NodeName(id), id.Short()))
+		problem := fmt.Sprintf("voter %s (%s) is not working", dir.NodeName(id), id.Short())
+		if reason := nodes[id].GetStallReason(); reason != "" {
+			problem += ": " + reason
+		}
+		out.Problems = append(out.Problems, problem)
 	}
 	if change := node.PendingVoterChange(voters); change != "" && len(voters.Unhealthy) == 0 {
 		out.Problems = append(out.Problems, change)
@@ -209,6 +215,22 @@ func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtier
 
 	slices.Sort(problems)
 	out.Problems = append(out.Problems, problems...)
+}
+
+// addSpaceProblems lists the nodes whose data directory is short of space. That is only a warning while the node's
+// replica works, because a rolling restart waits for health.
+func addSpaceProblems(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtierv1.NodeStatus) {
+	byName := func(a, b *kvtierv1.NodeStatus) int { return strings.Compare(a.GetName(), b.GetName()) }
+	for _, n := range slices.SortedFunc(maps.Values(nodes), byName) {
+		switch problem := n.GetSpaceProblem(); {
+		case problem == "":
+		case n.GetStallReason() == "":
+			out.Warnings = append(out.Warnings,
+				fmt.Sprintf("node %s is running out of space: %s", n.GetName(), problem))
+		default:
+			out.Problems = append(out.Problems, fmt.Sprintf("node %s is out of space: %s", n.GetName(), problem))
+		}
+	}
 }
 
 // cordonWarnings lists the nodes that are out of service because of a drain. That is no problem, since a rolling

@@ -174,6 +174,8 @@ func (s *Service) FillUsage(status *kvtierv1.NodeStatus) {
 		status.BrokenLinks = append(s.Monitor.Addresses.Lines(), node.BrokenLinks()...)
 		status.WrongAddresses = s.Monitor.Addresses.Diagnoses()
 		status.StaleReason = node.Directory().StaleReason()
+		status.StallReason = node.Directory().StallReason()
+		status.SpaceProblem = s.Monitor.Disks.SpaceProblem()
 		if report, isOutlier := node.ClockReport(); isOutlier {
 			status.ClockProblem = report
 		}
@@ -215,6 +217,8 @@ func (s *Service) collectUsage(
 				node.BrokenLinks = resp.GetBrokenLinks()
 				node.WrongAddresses = resp.GetWrongAddresses()
 				node.StaleReason = resp.GetStaleReason()
+				node.StallReason = resp.GetStallReason()
+				node.SpaceProblem = resp.GetSpaceProblem()
 				node.ClockProblem = resp.GetClockProblem()
 				node.HasMaxAge = resp.GetHasMaxAge()
 			}

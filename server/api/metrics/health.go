@@ -202,6 +202,9 @@ func (m *Monitor) clusterProblems() (out []string) {
 	}
 	hasWrongAddress := len(out) > 0
 
+	if problem := m.Disks.SpaceProblem(); problem != "" {
+		out = append(out, "directory: "+problem)
+	}
 	if err := m.RemovalProblem(); err != nil {
 		out = append(out, "cluster: "+err.Error())
 	}

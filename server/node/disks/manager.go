@@ -34,6 +34,7 @@ func OpenNVMe(ctx context.Context, cfg nvme.Config) (storage.Durable, error) {
 type Manager struct {
 	disks   []*supervisor
 	budgets *budgetFile
+	room    *roomKeeper // nil without KeepRoom
 	stop    context.CancelFunc
 	workers sync.WaitGroup
 }
@@ -86,6 +87,9 @@ func (m *Manager) Start(ctx context.Context, hier *tier.Hierarchy, nodeID string
 		m.workers.Go(func() { d.run(ctx) })
 	}
 	m.workers.Go(func() { m.budgets.saveLoop(ctx) })
+	if m.room != nil {
+		m.workers.Go(func() { m.room.measureLoop(ctx) })
+	}
 }
 
 // AwaitLoaded waits until each disk has loaded its index or failed once, or until ctx ends.

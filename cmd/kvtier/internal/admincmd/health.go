@@ -28,8 +28,8 @@ func newHealth(out *cli.Output, stderr io.Writer) *cobra.Command {
 works, every node is ready or is drained and stopped, no link between nodes is broken, and every
 session's block hashes have two copies. Each node tests its links every few seconds with a 64 KiB
 transfer. An absent node with never-vote does not fail the check. If a tenant has a maximum age, a
-node whose clock is over a minute from most of its peers' does. A node that a drain has cordoned
-only causes a warning.
+node whose clock is over a minute from most of its peers' does. A node that a drain has cordoned,
+or whose data directory is running out of space, only causes a warning.
 
 The failure tolerance is the number of voters that can fail without a loss of quorum. It is 0
 in a healthy cluster of one or two nodes.`,
