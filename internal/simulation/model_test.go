@@ -78,9 +78,10 @@ func writeTime(page []byte) time.Time { return time.Unix(0, int64(binary.LittleE
 
 // prompt is a conversation, of which each request uses a prefix.
 type prompt struct {
-	ns     *namespace
-	number int
-	blocks int // the length of its latest request
+	ns      *namespace
+	number  int
+	blocks  int // the length of its latest request
+	created time.Time
 
 	isDisposable bool      // engines may drop its blocks, so nothing is promised about them
 	users        int       // the calls that are using it now
@@ -89,7 +90,7 @@ type prompt struct {
 
 func (ns *namespace) newPrompt(blocks int) *prompt {
 	ns.prompts++
-	return &prompt{ns: ns, number: ns.prompts, blocks: blocks, lastUse: time.Now()}
+	return &prompt{ns: ns, number: ns.prompts, blocks: blocks, created: time.Now(), lastUse: time.Now()}
 }
 
 func (q *prompt) String() string {
