@@ -125,6 +125,15 @@ func (d *Dir) Close() {
 	}
 }
 
+// Check returns paging.ErrIncompatible if Open would refuse what the directory holds. It modifies nothing, and
+// ignores all other faults.
+func Check(path string) error {
+	if err := checkContents(path); errors.Is(err, paging.ErrIncompatible) {
+		return err
+	}
+	return nil
+}
+
 // checkContents rejects a directory that holds anything but a node's files and sockets.
 func checkContents(path string) error {
 	entries, err := os.ReadDir(path)

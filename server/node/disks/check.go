@@ -82,6 +82,18 @@ func CheckDefault(cfg config.Config) error {
 	return nil
 }
 
+// CheckContents returns paging.ErrIncompatible if a disk holds foreign files or a format that the node cannot read.
+// It modifies nothing, and ignores all other faults.
+func CheckContents(cfg config.Config) error {
+	var errs []error
+	for _, path := range cfg.DiskPaths() {
+		if err := inspect(path); errors.Is(err, paging.ErrIncompatible) {
+			errs = append(errs, err)
+		}
+	}
+	return errors.Join(errs...)
+}
+
 // RemoveUnused deletes the disk under the data directory if the node has no disk tier. No purge or maximum
 // age would ever erase the pages that an earlier run has left there.
 func RemoveUnused(cfg config.Config, log *slog.Logger) error {

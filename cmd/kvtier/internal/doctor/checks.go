@@ -2,6 +2,7 @@ package doctor
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"math/bits"
@@ -16,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -82,6 +84,7 @@ func allChecks(c *config.Config) []check {
 		{name: "peer connections", run: inCluster(checkPeerConnections)},
 		{name: "spill bandwidth", run: inCluster(checkSpillBandwidth)},
 		{name: "disk paths", run: checkDiskPaths, atStartup: true},
+		{name: "existing data", run: checkExistingData},
 		// Skipped at startup with nvme-dir, so that a hung disk cannot keep the node from starting.
 		{name: diskSpaceCheck, run: onEachDisk(checkDiskSpace), atStartup: len(c.NVMeDirs) == 0},
 		{name: "direct I/O", run: onEachDisk(checkDirectIO)},
@@ -524,6 +527,15 @@ func checkDiskPaths(_ context.Context, _ *Host, c *config.Config) finding {
 		return fail("give each disk its own directory", "%s", found)
 	}
 	return ok("%s", units.Count(len(c.DiskPaths()), "disk"))
+}
+
+// checkExistingData checks that the node would accept what its data directory and its disks hold.
+func checkExistingData(_ context.Context, _ *Host, c *config.Config) finding {
+	if err := errors.Join(datadir.Check(c.Dir), disks.CheckContents(*c)); err != nil {
+		found := strings.NewReplacer("\n", "; ", ": "+paging.ErrIncompatible.Error(), "").Replace(err.Error())
+		return fail("", "%s", found)
+	}
+	return ok("no foreign files or unreadable formats")
 }
 
 // onEachDisk turns a check of one disk into a check that reports the disks with the worst verdict.
