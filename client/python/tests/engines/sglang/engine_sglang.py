@@ -792,7 +792,7 @@ def test_plain_engines_keep_their_identity(identity_of: Any) -> None:
     found = [identity_of("model"), identity_of("org/model"), identity_of("model", "chat", adapter="model")]
     assert found == [
         ("model", "f6986e319b4a65abe12696f8f3f237e7"),
-        ("org/model", "6181fbcc99f091e7a70d9cc6b1f5b999"),
+        ("org/model", "0" * 40 + "+6181fbcc99f091e7a70d9cc6b1f5b999"),
         ("model", "2e2949cc40459b6c32f574875e2f6c24"),
     ]
 
