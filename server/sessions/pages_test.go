@@ -211,6 +211,40 @@ func TestBlocksKeepTheirPriorities(t *testing.T) {
 	})
 }
 
+// An earlier turn may have set a priority on another node than the session's owner.
+func TestMigrationCollectsPrioritiesFromAllHolders(t *testing.T) {
+	t.Parallel()
+	const promptBlocks = 2
+	for name, ownerHasCopies := range map[string]bool{"only on the holder": false, "also on the owner": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			withFollowedSession(t, func(t *testing.T, holder, owner *testNode) {
+				hashes := chain(chainA, 0, followedBlocks)
+				holder.mustRetain(hashes, 20)
+				holder.mustRetain(hashes[:promptBlocks], 100)
+				time.Sleep(2 * time.Second) // for the claims
+				if ownerHasCopies {
+					owner.Read(hashes)
+					owner.mustRetain(hashes, 50)
+				}
+
+				target := owner.tc.Nodes[2]
+				owner.mustMigrate("s", target)
+				time.Sleep(2 * time.Second)
+
+				replyPriority := 20
+				if ownerHasCopies {
+					replyPriority = 50
+				}
+				prompt, reply := target.countWithPriority(100), target.countWithPriority(replyPriority)
+				if prompt != promptBlocks || reply != followedBlocks-promptBlocks {
+					t.Errorf("on the target, %d blocks have priority 100 and %d have %d", prompt, reply, replyPriority)
+				}
+			})
+		})
+	}
+}
+
 // On full nodes, the directory often lists a block for a moment after its holder has evicted it.
 func TestMigrationSkipsABlockWithAStaleClaim(t *testing.T) {
 	t.Parallel()

@@ -513,7 +513,9 @@ type GetHeldBlocksRequest struct {
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Instead of the parts, report how long a load of the blocks would wait. It is due after this time, which may
 	// be negative; see Load.
-	LoadDueIn     *durationpb.Duration `protobuf:"bytes,3,opt,name=load_due_in,json=loadDueIn,proto3" json:"load_due_in,omitempty"`
+	LoadDueIn *durationpb.Duration `protobuf:"bytes,3,opt,name=load_due_in,json=loadDueIn,proto3" json:"load_due_in,omitempty"`
+	// Instead of the parts, report the priorities of the blocks.
+	Settings      bool `protobuf:"varint,4,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -569,6 +571,13 @@ func (x *GetHeldBlocksRequest) GetLoadDueIn() *durationpb.Duration {
 	return nil
 }
 
+func (x *GetHeldBlocksRequest) GetSettings() bool {
+	if x != nil {
+		return x.Settings
+	}
+	return false
+}
+
 // GetHeldBlocksResponse is the response of PeerService.GetHeldBlocks.
 type GetHeldBlocksResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -577,7 +586,9 @@ type GetHeldBlocksResponse struct {
 	// Slowest tier that holds those parts, per block.
 	Tiers []Tier `protobuf:"varint,2,rep,packed,name=tiers,proto3,enum=kvtier.v1.Tier" json:"tiers,omitempty"`
 	// With load_due_in: the time until the receiver's disks would have read the blocks.
-	LoadWait      *durationpb.Duration `protobuf:"bytes,3,opt,name=load_wait,json=loadWait,proto3" json:"load_wait,omitempty"`
+	LoadWait *durationpb.Duration `protobuf:"bytes,3,opt,name=load_wait,json=loadWait,proto3" json:"load_wait,omitempty"`
+	// With settings: one entry for each block that has a priority on the receiver.
+	Settings      []*BlockSettings `protobuf:"bytes,4,rep,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -629,6 +640,13 @@ func (x *GetHeldBlocksResponse) GetTiers() []Tier {
 func (x *GetHeldBlocksResponse) GetLoadWait() *durationpb.Duration {
 	if x != nil {
 		return x.LoadWait
+	}
+	return nil
+}
+
+func (x *GetHeldBlocksResponse) GetSettings() []*BlockSettings {
+	if x != nil {
+		return x.Settings
 	}
 	return nil
 }
@@ -3587,15 +3605,17 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\vStateDigest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x12\n" +
-	"\x04hash\x18\x03 \x01(\fR\x04hash\"\x97\x01\n" +
+	"\x04hash\x18\x03 \x01(\fR\x04hash\"\xb3\x01\n" +
 	"\x14GetHeldBlocksRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x129\n" +
-	"\vload_due_in\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\tloadDueIn\"\x8c\x01\n" +
+	"\vload_due_in\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\tloadDueIn\x12\x1a\n" +
+	"\bsettings\x18\x04 \x01(\bR\bsettings\"\xc2\x01\n" +
 	"\x15GetHeldBlocksResponse\x12\x14\n" +
 	"\x05parts\x18\x01 \x03(\x04R\x05parts\x12%\n" +
 	"\x05tiers\x18\x02 \x03(\x0e2\x0f.kvtier.v1.TierR\x05tiers\x126\n" +
-	"\tload_wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bloadWait\"\x94\x01\n" +
+	"\tload_wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bloadWait\x124\n" +
+	"\bsettings\x18\x04 \x03(\v2\x18.kvtier.v1.BlockSettingsR\bsettings\"\x94\x01\n" +
 	"\x16GetMissingPartsRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x14\n" +
@@ -3948,102 +3968,103 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	56, // 1: kvtier.v1.GetHeldBlocksRequest.load_due_in:type_name -> google.protobuf.Duration
 	57, // 2: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
 	56, // 3: kvtier.v1.GetHeldBlocksResponse.load_wait:type_name -> google.protobuf.Duration
-	57, // 4: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	57, // 5: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	14, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
-	0,  // 7: kvtier.v1.OfferBlocksRequest.kind:type_name -> kvtier.v1.OfferKind
-	16, // 8: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
-	16, // 9: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	58, // 10: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	59, // 11: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	43, // 12: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	45, // 13: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	44, // 14: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	60, // 15: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
-	61, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	40, // 17: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
-	55, // 18: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
-	62, // 19: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	63, // 20: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	57, // 21: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	64, // 22: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	65, // 23: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	56, // 24: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	66, // 25: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	56, // 26: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
-	56, // 27: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
-	67, // 28: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
-	1,  // 29: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 30: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	7,  // 31: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	9,  // 32: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	11, // 33: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	13, // 34: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	17, // 35: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	19, // 36: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	21, // 37: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	23, // 38: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	25, // 39: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	27, // 40: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	68, // 41: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	48, // 42: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	69, // 43: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	70, // 44: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	29, // 45: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	30, // 46: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	32, // 47: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	34, // 48: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	71, // 49: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	35, // 50: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	72, // 51: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	73, // 52: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	38, // 53: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	74, // 54: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	52, // 55: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
-	46, // 56: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	50, // 57: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	75, // 58: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	76, // 59: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	36, // 60: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	41, // 61: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 62: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 63: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	8,  // 64: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	10, // 65: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	12, // 66: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	15, // 67: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	18, // 68: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	20, // 69: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	22, // 70: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	24, // 71: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	26, // 72: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	28, // 73: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	77, // 74: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	49, // 75: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	78, // 76: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	79, // 77: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	63, // 78: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	31, // 79: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	33, // 80: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	80, // 81: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	81, // 82: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	82, // 83: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	83, // 84: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	84, // 85: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	39, // 86: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	85, // 87: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	53, // 88: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
-	47, // 89: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	51, // 90: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	86, // 91: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	87, // 92: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	37, // 93: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	42, // 94: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	62, // [62:95] is the sub-list for method output_type
-	29, // [29:62] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	16, // 4: kvtier.v1.GetHeldBlocksResponse.settings:type_name -> kvtier.v1.BlockSettings
+	57, // 5: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	57, // 6: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	14, // 7: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
+	0,  // 8: kvtier.v1.OfferBlocksRequest.kind:type_name -> kvtier.v1.OfferKind
+	16, // 9: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
+	16, // 10: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	58, // 11: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	59, // 12: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	43, // 13: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	45, // 14: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	44, // 15: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	60, // 16: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
+	61, // 17: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	40, // 18: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
+	55, // 19: kvtier.v1.EngineNamespaces.setting_digests:type_name -> kvtier.v1.EngineNamespaces.SettingDigestsEntry
+	62, // 20: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	63, // 21: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	57, // 22: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	64, // 23: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	65, // 24: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	56, // 25: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	66, // 26: kvtier.v1.PollTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	56, // 27: kvtier.v1.PollTraceResponse.elapsed:type_name -> google.protobuf.Duration
+	56, // 28: kvtier.v1.TraceCall.at:type_name -> google.protobuf.Duration
+	67, // 29: kvtier.v1.TraceCall.request:type_name -> kvtier.v1.TraceRequest
+	1,  // 30: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 31: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	7,  // 32: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	9,  // 33: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	11, // 34: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	13, // 35: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	17, // 36: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	19, // 37: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	21, // 38: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	23, // 39: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	25, // 40: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	27, // 41: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	68, // 42: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	48, // 43: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	69, // 44: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	70, // 45: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	29, // 46: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	30, // 47: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	32, // 48: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	34, // 49: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	71, // 50: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	35, // 51: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	72, // 52: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	73, // 53: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	38, // 54: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	74, // 55: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	52, // 56: kvtier.v1.PeerService.PollTrace:input_type -> kvtier.v1.PollTraceRequest
+	46, // 57: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	50, // 58: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	75, // 59: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	76, // 60: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	36, // 61: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	41, // 62: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 63: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 64: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	8,  // 65: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	10, // 66: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	12, // 67: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	15, // 68: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	18, // 69: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	20, // 70: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	22, // 71: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	24, // 72: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	26, // 73: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	28, // 74: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	77, // 75: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	49, // 76: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	78, // 77: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	79, // 78: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	63, // 79: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	31, // 80: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	33, // 81: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	80, // 82: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	81, // 83: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	82, // 84: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	83, // 85: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	84, // 86: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	39, // 87: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	85, // 88: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	53, // 89: kvtier.v1.PeerService.PollTrace:output_type -> kvtier.v1.PollTraceResponse
+	47, // 90: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	51, // 91: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	86, // 92: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	87, // 93: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	37, // 94: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	42, // 95: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	63, // [63:96] is the sub-list for method output_type
+	30, // [30:63] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }

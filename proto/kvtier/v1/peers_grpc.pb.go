@@ -68,7 +68,7 @@ type PeerServiceClient interface {
 	Propose(ctx context.Context, in *ProposeRequest, opts ...grpc.CallOption) (*ProposeResponse, error)
 	// GetReplicaStatus identifies the receiver's directory replica and returns its recent digests.
 	GetReplicaStatus(ctx context.Context, in *GetReplicaStatusRequest, opts ...grpc.CallOption) (*GetReplicaStatusResponse, error)
-	// GetHeldBlocks reports which parts of the given blocks the receiver holds.
+	// GetHeldBlocks reports which parts of the given blocks the receiver holds, or their wait or priorities.
 	GetHeldBlocks(ctx context.Context, in *GetHeldBlocksRequest, opts ...grpc.CallOption) (*GetHeldBlocksResponse, error)
 	// GetMissingParts reports which of the caller's block parts the receiver does not hold. The
 	// receiver no longer treats the others as duplicates.
@@ -487,7 +487,7 @@ type PeerServiceServer interface {
 	Propose(context.Context, *ProposeRequest) (*ProposeResponse, error)
 	// GetReplicaStatus identifies the receiver's directory replica and returns its recent digests.
 	GetReplicaStatus(context.Context, *GetReplicaStatusRequest) (*GetReplicaStatusResponse, error)
-	// GetHeldBlocks reports which parts of the given blocks the receiver holds.
+	// GetHeldBlocks reports which parts of the given blocks the receiver holds, or their wait or priorities.
 	GetHeldBlocks(context.Context, *GetHeldBlocksRequest) (*GetHeldBlocksResponse, error)
 	// GetMissingParts reports which of the caller's block parts the receiver does not hold. The
 	// receiver no longer treats the others as duplicates.
