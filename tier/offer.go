@@ -82,9 +82,6 @@ const (
 	OfferPass
 )
 
-// MovesPages reports whether the receiver may read the blocks that it lacks.
-func (k OfferKind) MovesPages() bool { return k == OfferSpill || k == OfferDrain }
-
 // MaxOfferBlocks is the most blocks that one call offers.
 const MaxOfferBlocks = 8192
 

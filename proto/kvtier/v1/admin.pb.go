@@ -2171,7 +2171,7 @@ type PageInfo struct {
 	Location string `protobuf:"bytes,7,opt,name=location,proto3" json:"location,omitempty"`
 	// With verify: "ok", or what is wrong.
 	Verdict string `protobuf:"bytes,8,opt,name=verdict,proto3" json:"verdict,omitempty"`
-	// Rank of this copy, from -1 to 102. A lower rank is evicted first.
+	// Rank of this copy, from -1 to 101. A lower rank is evicted first.
 	Rank int32 `protobuf:"varint,9,opt,name=rank,proto3" json:"rank,omitempty"`
 	// The rule that gives the page its place in the eviction order, such as "borrowed".
 	RankReason    string `protobuf:"bytes,10,opt,name=rank_reason,json=rankReason,proto3" json:"rank_reason,omitempty"`

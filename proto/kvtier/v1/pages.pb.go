@@ -4064,7 +4064,7 @@ type Retention struct {
 	// Restart the TTL on every hit.
 	RefreshOnHit bool `protobuf:"varint,3,opt,name=refresh_on_hit,json=refreshOnHit,proto3" json:"refresh_on_hit,omitempty"`
 	// Instead of the other fields: rank below priority 0 until the first hit, and stay off the disks.
-	// It has no effect on a block that has had a hit or has a priority. Not for sessions.
+	// It has no effect on a block that has had a hit or has a priority.
 	LowValue      bool `protobuf:"varint,4,opt,name=low_value,json=lowValue,proto3" json:"low_value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -8,8 +8,8 @@ spec:
   # Nodes discover each other through this Service, so it must list them before they are ready.
   publishNotReadyAddresses: true
   {{- if .Values.voters.enabled }}
-  # New voters must see the members on GPU servers, whichever release of the chart has created their pods, or
-  # they would found a second cluster. So only nodes may have these labels.
+  # New voters must see the members on GPU servers, or they would found a second cluster.
+  # So only nodes may have these labels.
   selector: {{- include "kvtier.labels" . | nindent 4 }}
   {{- else }}
   selector: {{- include "kvtier.nodeLabels" . | nindent 4 }}

@@ -83,7 +83,7 @@ class SaveJob:
     began_after: int | None = None  # `Client.latest_purge` when the request began
     parent: bytes = b""  # hash of the last block before hashes[0] that ends a step
     handover: bool = False  # a decode engine is about to read the blocks
-    local: bool = field(default=False, kw_only=True)  # a session or handover needs the blocks on this node
+    local: bool = field(default=False, kw_only=True)  # a priority or handover needs the blocks on this node
     discards: list[bytes] = field(default_factory=list, kw_only=True)  # hashes to drop; see `nans`
     step: int = 1  # distance from a block to its parent, if pages span several blocks
     partial_tokens: int = 0  # if nonzero, only that many of the tokens in each attention page are valid

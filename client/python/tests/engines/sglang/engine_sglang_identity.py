@@ -109,7 +109,7 @@ def default(llama: str) -> keys.Engine:
 
 def test_default_engine_has_no_settings(default: keys.Engine) -> None:
     assert default.setting_digests == {}
-    assert "settings" not in default.revision, "it must keep its namespace of 0.4"
+    assert "settings" not in default.revision, "default settings must not change the namespace"
 
 
 SEPARATING = {

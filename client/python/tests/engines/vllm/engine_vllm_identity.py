@@ -282,7 +282,7 @@ def test_setting_separates_engines_unless_declared_harmless(
 def test_harmless_settings_do_not_separate_engines(start: Start, node: Node) -> None:
     default = start(node)
     default.run(prompt(100))
-    assert "settings" not in layout_of(default).revision, "it must keep its namespace of 0.4"
+    assert "settings" not in layout_of(default).revision, "default settings must not change the namespace"
 
     variables = {"VLLM_NIXL_SIDE_CHANNEL_PORT": "5601", "VLLM_HOST_IP": "127.0.0.2", "VLLM_API_KEY": "secret"}
     variables |= {"VLLM_SERVICE_HOST": "10.0.0.9", "VLLM_ROUTER_PORT": "tcp://10.0.0.9:80"}  # of Kubernetes
