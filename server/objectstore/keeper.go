@@ -105,12 +105,6 @@ func (k *keeper) observe(l leadership, nodes int, now time.Time) {
 	}
 }
 
-func (k *keeper) role() leadership {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.leadership
-}
-
 // awaitsListing reports whether this node is a new leader, which admits no upload before its first listing,
 // or a leader that an urgent upload is asking for room.
 func (k *keeper) awaitsListing() bool {

@@ -124,7 +124,8 @@ func parseEnvelope(stored []byte) (e envelope, _ error) {
 	case version > release.Current:
 		return e, fmt.Errorf("%w: %w", errNewerFormat, release.Supported().Check("the object", version))
 	case version != 0 && version < release.First:
-		return e, release.CheckReadable("the object", version, "nothing in the prefix was modified; choose a new prefix")
+		const remedy = "nothing in the prefix was modified; choose a new prefix"
+		return e, release.CheckReadable("the object", version, remedy)
 	case err != nil || e.Format != formatVersion || (e.Key != 0 && len(e.Salt) != len(salt{})):
 		return e, errDamaged
 	}
