@@ -170,6 +170,9 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (reply probeRepl
 	if tlsErr, ok := errors.AsType[*peer.TLSError](err); ok {
 		return reply, tlsErr
 	}
+	if peer.SuggestsTLSMismatch(err) {
+		return reply, errNoHandshake
+	}
 	if err != nil {
 		return reply, errNoConnection
 	}
@@ -190,10 +193,12 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (reply probeRepl
 	return reply, nil
 }
 
-// The two ways in which the network can make a probe fail. With TLS, the handshake itself has large packets.
+// The ways in which a probe can fail without a stated reason. With TLS, the handshake itself has large packets.
 var (
 	errNoConnection = errors.New("connections to its peer port fail; " +
 		"check firewalls, routes, the MTU and peer-advertise")
+	errNoHandshake = errors.New("connected, but it hangs up during the handshake; " +
+		"check that both nodes use TLS or neither does, and check its peer-advertise")
 	errNoTransfer = errors.New("it accepts connections, but a 64 KiB transfer fails; check the MTU")
 )
 

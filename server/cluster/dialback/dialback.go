@@ -175,7 +175,7 @@ func (c *Checker) exchange(ctx context.Context, local *Local, conn *peer.Conn, i
 
 	// A gossip port does not identify itself, so its owner reports whether a token has arrived there.
 	checksGossip := local.Gossip != nil && theirs.GetGossipAddress() != ""
-	ours.PeerFault, ours.ReachedWrongNode = dialPeerPort(ctx, local.Port, conn.Node, theirs.GetPeerAddress())
+	ours.PeerFault, ours.ReachedWrongNode = dialPeerPort(ctx, local, conn.Node, &theirs)
 	if checksGossip && ours.GetPeerFault() == "" {
 		local.Gossip.Knock(theirs.GetGossipAddress(), theirs.GetGossipToken())
 	}
@@ -208,20 +208,32 @@ func (c *Checker) exchange(ctx context.Context, local *Local, conn *peer.Conn, i
 	return len(problems) == 0 && (local.Gossip == nil || checksGossip)
 }
 
-// dialPeerPort returns why address does not lead to node, or "" if it does.
+// dialPeerPort returns a line for the operator if node cannot be reached at the peer address in its message, or "".
 func dialPeerPort(
 	ctx context.Context,
-	port *peer.Mux,
+	local *Local,
 	node ids.NodeID,
-	address string,
+	owner *kvtierv1.AddressCheck,
 ) (fault string, reachedWrongNode bool) {
-	switch intro, err := port.Discover(ctx, address, ""); {
+	address := owner.GetPeerAddress()
+	blameAddress := func(outcome string) string {
+		return fmt.Sprintf("advertised address %s does not lead to %s: %s %s; set peer-advertise on %[2]s to the "+
+			"host and port at which other nodes reach it, or check the firewalls",
+			address, owner.GetName(), local.Name, outcome)
+	}
+
+	intro, err := local.Port.Discover(ctx, address, "")
+	tlsErr, failsTLS := errors.AsType[*peer.TLSError](err)
+	switch {
 	case errors.Is(err, peer.ErrSelf):
-		return "reaches itself there", true
+		return blameAddress("reaches itself there"), true
+	case failsTLS: // a failed handshake does not show who has answered
+		return fmt.Sprintf("%s cannot reach %s at %s: %v; if that is another server's address, "+
+			"set peer-advertise on %[2]s", local.Name, owner.GetName(), address, tlsErr), false
 	case err != nil:
-		return fmt.Sprintf("cannot connect (%v)", err), false
+		return blameAddress(fmt.Sprintf("cannot connect (%v)", err)), false
 	case intro.Node != node:
-		return fmt.Sprintf("reaches node %s there", intro.Node.Short()), true
+		return blameAddress(fmt.Sprintf("reaches node %s there", intro.Node.Short())), true
 	}
 	return "", false
 }
@@ -233,9 +245,7 @@ func diagnose(owner, prober *kvtierv1.AddressCheck) *kvtierv1.Diagnosis {
 		if owner.GetVerified() && !prober.GetReachedWrongNode() {
 			return nil // the address has worked, so this is a partition
 		}
-		text := fmt.Sprintf("advertised address %s does not lead to %s: %s %s; set peer-advertise on %[2]s to the "+
-			"host and port at which other nodes reach it, or check the firewalls",
-			owner.GetPeerAddress(), owner.GetName(), prober.GetName(), prober.GetPeerFault())
+		text := prober.GetPeerFault()
 		return &kvtierv1.Diagnosis{Cause: kvtierv1.Cause_CAUSE_PEER_ADDRESS, NodeName: owner.GetName(), Text: text}
 	case owner.GetTokenMissing():
 		text := fmt.Sprintf("advertised gossip address %s does not lead to %s: a message from %s did not arrive; "+
@@ -251,7 +261,7 @@ func (c *Checker) record(with ids.NodeID, problems map[ids.NodeID]*kvtierv1.Diag
 	known := c.Problems()
 	for node, problem := range problems {
 		if known[node] == nil {
-			c.log.Warn("an advertised address does not lead to its node", "problem", problem.GetText())
+			c.log.Warn("a node cannot be reached at its advertised address", "problem", problem.GetText())
 		}
 	}
 

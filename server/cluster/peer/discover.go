@@ -2,12 +2,10 @@ package peer
 
 import (
 	"context"
-	"crypto/tls"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
-	"syscall"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -230,8 +228,8 @@ func (m *Mux) requestIntroduction(
 	case err != nil:
 		return intro, nil, m.diagnoseHandshake(err)
 	case reply.refusal != NotRefused:
-		return intro, nil,
-			&RefusedError{Reason: reply.refusal, Node: reply.node, Local: h.versions, Remote: reply.versions}
+		refused := &RefusedError{Reason: reply.refusal, Node: reply.node, Local: h.versions, Remote: reply.versions}
+		return intro, nil, explainTLS(refused)
 	}
 
 	// The handshake succeeded. The node ID comes from the welcome, because an Introduction does not
@@ -252,15 +250,12 @@ func (m *Mux) diagnoseHandshake(err error) error {
 		return fmt.Errorf("%w (%w)", tlsErr, paging.ErrDenied)
 	}
 
-	var notTLS tls.RecordHeaderError
-	closedEarly := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, syscall.ECONNRESET)
-
 	var reason string
 	switch {
 	case errors.Is(err, errBadHandshake):
 		reason = "it is not a peer port"
-	case !errors.As(err, &notTLS) && !closedEarly:
-		return err // nothing suggests a TLS mismatch
+	case !SuggestsTLSMismatch(err):
+		return err
 	case m.cfg.TLS == nil:
 		reason = "it uses TLS and this node does not (set tls.cert, tls.key and tls.ca), or it is not a peer port"
 	default:

@@ -6,9 +6,11 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/kvtier/kvtier/internal/ids"
 )
@@ -154,10 +156,19 @@ func (e *TLSError) Error() string { return fmt.Sprintf("connected, but %s: %v", 
 // Unwrap returns the error of the handshake.
 func (e *TLSError) Unwrap() error { return e.Err }
 
+// SuggestsTLSMismatch reports whether a dial has failed as it does if only one of the two nodes uses TLS. The
+// listener cannot give that reason, so it just hangs up.
+func SuggestsTLSMismatch(err error) bool {
+	_, isNotTLS := errors.AsType[tls.RecordHeaderError](err)
+	return isNotTLS || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) ||
+		errors.Is(err, syscall.ECONNRESET)
+}
+
 // explainTLS returns a *TLSError if a certificate has made a dialer's handshake fail, and otherwise err.
 func explainTLS(err error) error {
 	invalid, isInvalid := errors.AsType[x509.CertificateInvalidError](err)
 	_, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err)
+	refused, isRefused := errors.AsType[*RefusedError](err)
 
 	// The listener gives its reason in an alert, whose type crypto/tls does not export.
 	var alert string
@@ -169,6 +180,9 @@ func explainTLS(err error) error {
 	switch {
 	case errors.Is(err, errCertMismatch):
 		reason = "its certificate does not belong to that node of this cluster"
+	case isRefused && refused.Reason == WrongName:
+		reason = "it rejected this node's certificate, which belongs to another node or cluster, or to no node; " +
+			"issue a new one with kvtier cert issue --node"
 	case isUnknownCA:
 		reason = "its certificate is not signed by this node's tls.ca (unknown CA); " +
 			"it may belong to another cluster, or one node has missed a replacement of the CA"
