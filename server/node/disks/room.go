@@ -23,6 +23,7 @@ const (
 	raftSegmentBytes    = 64 << 20 // raft-wal allocates each file of the log at once
 	hashStoreHeadroom   = 32 << 20 // for the logs of the sessions' Pebble database
 	concurrentSnapshots = 2        // a follower may write a snapshot of its own while it receives the leader's
+	neededAtFirst       = raftSegmentBytes + hashStoreHeadroom
 
 	// A large file system keeps more free than the directory needs, so that the cache has time to give way to a
 	// download, and an empty replica can receive the largest snapshot.
@@ -52,13 +53,22 @@ func measureRoom(dir string) *room {
 	// A compaction may rewrite all the sessions' hashes before it deletes the old files.
 	snapshots := treeBytes(filepath.Join(dir, datadir.RaftDir, "snapshots"))
 	hashes := treeBytes(filepath.Join(dir, datadir.SessionsDir))
-	needed := raftSegmentBytes + concurrentSnapshots*snapshots + hashes + hashStoreHeadroom
+	needed := neededAtFirst + concurrentSnapshots*snapshots + hashes
 
-	// With a second segment in the reserve, Raft's own growth causes no warning before the cache has given way.
-	spare := min(int64(st.Blocks)*st.Frsize/100*reservePercent, maxSpareReserve)
-	reserve := max(needed+raftSegmentBytes, spare)
+	reserve := reserveFor(needed, int64(st.Blocks)*st.Frsize)
 	return &room{device: device, free: int64(st.Bavail) * st.Frsize, reserve: reserve, minimum: max(needed, reserve/2)}
 }
+
+// reserveFor returns the reserve on a file system of totalBytes, of which the data directory may soon need neededBytes.
+func reserveFor(neededBytes, totalBytes int64) int64 {
+	// With a second segment in the reserve, Raft's own growth causes no warning before the cache has given way.
+	spare := min(totalBytes/100*reservePercent, maxSpareReserve)
+	return max(neededBytes+raftSegmentBytes, spare)
+}
+
+// MinReserve returns the bytes that the disks leave free for a new member's data directory, on a file system of
+// totalBytes. The reserve grows with the directory's snapshots and the sessions' hashes.
+func MinReserve(totalBytes int64) int64 { return reserveFor(neededAtFirst, totalBytes) }
 
 // deviceOf identifies the file system of path.
 func deviceOf(path string) (device uint64, isKnown bool) {

@@ -586,24 +586,37 @@ func checkDiskSpace(_ context.Context, h *Host, c *config.Config, info dirInfo) 
 		}
 	}
 
+	// On a cluster member, they leave some of it to the data directory.
+	var reserve int64
+	var reserveNote string
+	if c.WantsCluster() {
+		if dataDir, err := h.statDir(c.Dir); err == nil && dataDir.device == info.device {
+			reserve = disks.MinReserve(info.total)
+			reserveNote = fmt.Sprintf(", and %s stays free for the data directory", units.FormatBytes(reserve))
+		}
+	}
+
 	// Space that the tier already occupies counts as available, because the node reuses it.
-	if bytesPerDisk := (info.free + used) / max(sharingDisks, 1); bytesPerDisk < int64(c.NVMeBytes) {
+	available, wanted := info.free+used, int64(c.NVMeBytes)
+	if bytesPerDisk := max(available-reserve, 0) / max(sharingDisks, 1); bytesPerDisk < wanted {
+		// A node with existing data must be able to restart, and the reserve only stops the tier's growth.
 		verdict := fail
-		if used > 0 { // a node with existing data must be able to restart
+		if fitsWithoutReserve := available/max(sharingDisks, 1) >= wanted; used > 0 || fitsWithoutReserve {
 			verdict = warn
 		}
 
-		room := max(info.free+used-info.total/100*c.KeepFreePercent(), 0)
+		room := max(available-max(reserve, info.total/100*c.KeepFreePercent()), 0)
 		suggested := max(room/suggestedDivisor, room-maxModelBytes) / max(sharingDisks, 1)
 		suggestedSize := strings.ReplaceAll(units.FormatBytes(suggested>>20<<20), " ", "") // in whole MiB
 		return verdict(
 			fmt.Sprintf("lower nvme to %s, which leaves room for the engine's model, or free space, or choose "+
 				"another disk with --nvme-dir", suggestedSize),
-			"%s has %s for the tier (%s already in use), nvme is %s",
+			"%s has %s for the tier (%s already in use), nvme is %s%s",
 			info.path,
 			units.FormatBytes(bytesPerDisk),
 			units.FormatBytes(used),
-			units.FormatBytes(int64(c.NVMeBytes)),
+			units.FormatBytes(wanted),
+			reserveNote,
 		)
 	}
 

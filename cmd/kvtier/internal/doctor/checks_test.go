@@ -606,6 +606,17 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "/b has 50 GiB", fix: "lower nvme to 25GiB",
 		},
 		{
+			name: "disk too small for the data directory's reserve",
+			mutate: func(h *Host, c *config.Config) {
+				c.Bootstrap, c.NVMeBytes = true, 8<<30
+				h.statDir = func(dir string) (dirInfo, error) {
+					return dirInfo{path: dir, exists: true, writable: true, free: 10 << 30, total: 1 << 40}, nil
+				}
+			},
+			check: "disk space", verdict: verdictWarn,
+			found: "8 GiB stays free for the data directory", fix: "lower nvme to 1GiB",
+		},
+		{
 			name: "missing disk",
 			mutate: func(h *Host, c *config.Config) {
 				c.NVMeDirs = []string{"/a", "/b"}
