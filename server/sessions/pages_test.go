@@ -12,16 +12,19 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-const followedBlocks = 40
+const (
+	followedBlocks = 40
+	priorityTTL    = 2 * time.Minute
+)
 
 func followingRequest(r *kvtierv1.OpenSessionRequest) {
 	r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
 }
 
-// mustRetain gives blocks a priority for an hour, as an engine does at the end of a request.
+// mustRetain gives blocks a priority for priorityTTL, as an engine does at the end of a request.
 func (m *testNode) mustRetain(hashes []paging.BlockHash, priority uint8) {
 	m.tc.T.Helper()
-	retention := paging.Retention{Priority: priority, TTL: time.Hour}
+	retention := paging.Retention{Priority: priority, TTL: priorityTTL}
 	if _, err := m.Tiers.Retain(m.tc.NamespaceID, hashes, retention, tier.RetainRaise); err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -204,7 +207,7 @@ func TestBlocksKeepTheirPriorities(t *testing.T) {
 		source.closeSession("s")
 		expect("a close", target)
 
-		time.Sleep(time.Hour)
+		time.Sleep(priorityTTL)
 		if left := target.countWithPriority(0); left != blocks {
 			t.Errorf("the priority of only %d of %d blocks has expired on the target", left, blocks)
 		}
