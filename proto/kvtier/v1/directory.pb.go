@@ -1879,6 +1879,7 @@ type SessionCommand struct {
 	//	*SessionCommand_Commit
 	//	*SessionCommand_Abort
 	//	*SessionCommand_TakeOver
+	//	*SessionCommand_ChangeNamespace
 	Change        isSessionCommand_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2023,6 +2024,15 @@ func (x *SessionCommand) GetTakeOver() *TakeOver {
 	return nil
 }
 
+func (x *SessionCommand) GetChangeNamespace() *ChangeNamespace {
+	if x != nil {
+		if x, ok := x.Change.(*SessionCommand_ChangeNamespace); ok {
+			return x.ChangeNamespace
+		}
+	}
+	return nil
+}
+
 type isSessionCommand_Change interface {
 	isSessionCommand_Change()
 }
@@ -2072,6 +2082,11 @@ type SessionCommand_TakeOver struct {
 	TakeOver *TakeOver `protobuf:"bytes,12,opt,name=take_over,json=takeOver,proto3,oneof"`
 }
 
+type SessionCommand_ChangeNamespace struct {
+	// Restart the session in another namespace, at a later epoch.
+	ChangeNamespace *ChangeNamespace `protobuf:"bytes,13,opt,name=change_namespace,json=changeNamespace,proto3,oneof"`
+}
+
 func (*SessionCommand_Open) isSessionCommand_Change() {}
 
 func (*SessionCommand_Append) isSessionCommand_Change() {}
@@ -2089,6 +2104,8 @@ func (*SessionCommand_Commit) isSessionCommand_Change() {}
 func (*SessionCommand_Abort) isSessionCommand_Change() {}
 
 func (*SessionCommand_TakeOver) isSessionCommand_Change() {}
+
+func (*SessionCommand_ChangeNamespace) isSessionCommand_Change() {}
 
 // OpenSession begins a session.
 type OpenSession struct {
@@ -2722,6 +2739,63 @@ func (x *TakeOver) GetSequence() uint64 {
 	return 0
 }
 
+// ChangeNamespace empties a session's chain, and gives it another namespace of the same tenant and
+// model. The owner, the pin and the TTL stay. Any node may propose it, for the current epoch. The
+// result is FROZEN during a migration, and FULL within a minute of the previous change.
+type ChangeNamespace struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Namespace id, 32 bytes.
+	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	// Requester, for the audit log. Empty: the cluster.
+	Requester     string `protobuf:"bytes,2,opt,name=requester,proto3" json:"requester,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeNamespace) Reset() {
+	*x = ChangeNamespace{}
+	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeNamespace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeNamespace) ProtoMessage() {}
+
+func (x *ChangeNamespace) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeNamespace.ProtoReflect.Descriptor instead.
+func (*ChangeNamespace) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *ChangeNamespace) GetNamespaceId() []byte {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return nil
+}
+
+func (x *ChangeNamespace) GetRequester() string {
+	if x != nil {
+		return x.Requester
+	}
+	return ""
+}
+
 // ExpireSessions removes idle sessions.
 type ExpireSessions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2736,7 +2810,7 @@ type ExpireSessions struct {
 
 func (x *ExpireSessions) Reset() {
 	*x = ExpireSessions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2748,7 +2822,7 @@ func (x *ExpireSessions) String() string {
 func (*ExpireSessions) ProtoMessage() {}
 
 func (x *ExpireSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2761,7 +2835,7 @@ func (x *ExpireSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireSessions.ProtoReflect.Descriptor instead.
 func (*ExpireSessions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ExpireSessions) GetSessions() []string {
@@ -2821,15 +2895,18 @@ type SessionRecord struct {
 	Pinned bool `protobuf:"varint,20,opt,name=pinned,proto3" json:"pinned,omitempty"`
 	// The current migration pins the session to its target.
 	MigrationPins bool `protobuf:"varint,21,opt,name=migration_pins,json=migrationPins,proto3" json:"migration_pins,omitempty"`
-	// Epoch in which it was opened. Lower ones belong to closed sessions of the same name.
-	FirstEpoch    uint64 `protobuf:"varint,22,opt,name=first_epoch,json=firstEpoch,proto3" json:"first_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Epoch in which its chain began. Lower ones belong to closed sessions of the same name, or to its
+	// earlier namespaces.
+	FirstEpoch uint64 `protobuf:"varint,22,opt,name=first_epoch,json=firstEpoch,proto3" json:"first_epoch,omitempty"`
+	// When its namespace last changed, in Unix milliseconds. 0: never.
+	NamespaceChangedUnixMs int64 `protobuf:"varint,23,opt,name=namespace_changed_unix_ms,json=namespaceChangedUnixMs,proto3" json:"namespace_changed_unix_ms,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *SessionRecord) Reset() {
 	*x = SessionRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2841,7 +2918,7 @@ func (x *SessionRecord) String() string {
 func (*SessionRecord) ProtoMessage() {}
 
 func (x *SessionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2854,7 +2931,7 @@ func (x *SessionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRecord.ProtoReflect.Descriptor instead.
 func (*SessionRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SessionRecord) GetSession() string {
@@ -3004,6 +3081,13 @@ func (x *SessionRecord) GetFirstEpoch() uint64 {
 	return 0
 }
 
+func (x *SessionRecord) GetNamespaceChangedUnixMs() int64 {
+	if x != nil {
+		return x.NamespaceChangedUnixMs
+	}
+	return 0
+}
+
 // PlanOptions holds a plan's limits.
 type PlanOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3023,7 +3107,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3035,7 +3119,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3048,7 +3132,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PlanOptions) GetNodeBytesPerSecond() uint64 {
@@ -3106,7 +3190,7 @@ type PlanStep struct {
 
 func (x *PlanStep) Reset() {
 	*x = PlanStep{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3118,7 +3202,7 @@ func (x *PlanStep) String() string {
 func (*PlanStep) ProtoMessage() {}
 
 func (x *PlanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3131,7 +3215,7 @@ func (x *PlanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStep.ProtoReflect.Descriptor instead.
 func (*PlanStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PlanStep) GetSession() string {
@@ -3240,7 +3324,7 @@ type PlanRecord struct {
 
 func (x *PlanRecord) Reset() {
 	*x = PlanRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3252,7 +3336,7 @@ func (x *PlanRecord) String() string {
 func (*PlanRecord) ProtoMessage() {}
 
 func (x *PlanRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3265,7 +3349,7 @@ func (x *PlanRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRecord.ProtoReflect.Descriptor instead.
 func (*PlanRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PlanRecord) GetPlan() []byte {
@@ -3410,7 +3494,7 @@ type LeftBlocks struct {
 
 func (x *LeftBlocks) Reset() {
 	*x = LeftBlocks{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3422,7 +3506,7 @@ func (x *LeftBlocks) String() string {
 func (*LeftBlocks) ProtoMessage() {}
 
 func (x *LeftBlocks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3435,7 +3519,7 @@ func (x *LeftBlocks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeftBlocks.ProtoReflect.Descriptor instead.
 func (*LeftBlocks) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LeftBlocks) GetTenant() string {
@@ -3499,7 +3583,7 @@ type StartPlan struct {
 
 func (x *StartPlan) Reset() {
 	*x = StartPlan{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3511,7 +3595,7 @@ func (x *StartPlan) String() string {
 func (*StartPlan) ProtoMessage() {}
 
 func (x *StartPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3524,7 +3608,7 @@ func (x *StartPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlan.ProtoReflect.Descriptor instead.
 func (*StartPlan) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StartPlan) GetPlan() *PlanRecord {
@@ -3549,7 +3633,7 @@ type UpdatePlanSteps struct {
 
 func (x *UpdatePlanSteps) Reset() {
 	*x = UpdatePlanSteps{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3561,7 +3645,7 @@ func (x *UpdatePlanSteps) String() string {
 func (*UpdatePlanSteps) ProtoMessage() {}
 
 func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3574,7 +3658,7 @@ func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePlanSteps.ProtoReflect.Descriptor instead.
 func (*UpdatePlanSteps) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *UpdatePlanSteps) GetPlan() []byte {
@@ -3615,7 +3699,7 @@ type StepResult struct {
 
 func (x *StepResult) Reset() {
 	*x = StepResult{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3627,7 +3711,7 @@ func (x *StepResult) String() string {
 func (*StepResult) ProtoMessage() {}
 
 func (x *StepResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3640,7 +3724,7 @@ func (x *StepResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepResult.ProtoReflect.Descriptor instead.
 func (*StepResult) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *StepResult) GetStep() uint32 {
@@ -3688,7 +3772,7 @@ type StartPlanRound struct {
 
 func (x *StartPlanRound) Reset() {
 	*x = StartPlanRound{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3700,7 +3784,7 @@ func (x *StartPlanRound) String() string {
 func (*StartPlanRound) ProtoMessage() {}
 
 func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3713,7 +3797,7 @@ func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlanRound.ProtoReflect.Descriptor instead.
 func (*StartPlanRound) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *StartPlanRound) GetPlan() []byte {
@@ -3769,7 +3853,7 @@ type SetPlanState struct {
 
 func (x *SetPlanState) Reset() {
 	*x = SetPlanState{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3781,7 +3865,7 @@ func (x *SetPlanState) String() string {
 func (*SetPlanState) ProtoMessage() {}
 
 func (x *SetPlanState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3794,7 +3878,7 @@ func (x *SetPlanState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanState.ProtoReflect.Descriptor instead.
 func (*SetPlanState) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SetPlanState) GetPlan() []byte {
@@ -3868,7 +3952,7 @@ type SetPlanOptions struct {
 
 func (x *SetPlanOptions) Reset() {
 	*x = SetPlanOptions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3880,7 +3964,7 @@ func (x *SetPlanOptions) String() string {
 func (*SetPlanOptions) ProtoMessage() {}
 
 func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3893,7 +3977,7 @@ func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanOptions.ProtoReflect.Descriptor instead.
 func (*SetPlanOptions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SetPlanOptions) GetPlan() []byte {
@@ -3930,7 +4014,7 @@ type UndrainNode struct {
 
 func (x *UndrainNode) Reset() {
 	*x = UndrainNode{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3942,7 +4026,7 @@ func (x *UndrainNode) String() string {
 func (*UndrainNode) ProtoMessage() {}
 
 func (x *UndrainNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3955,7 +4039,7 @@ func (x *UndrainNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNode.ProtoReflect.Descriptor instead.
 func (*UndrainNode) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *UndrainNode) GetNode() []byte {
@@ -3989,7 +4073,7 @@ type AppendAudit struct {
 
 func (x *AppendAudit) Reset() {
 	*x = AppendAudit{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4001,7 +4085,7 @@ func (x *AppendAudit) String() string {
 func (*AppendAudit) ProtoMessage() {}
 
 func (x *AppendAudit) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4014,7 +4098,7 @@ func (x *AppendAudit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAudit.ProtoReflect.Descriptor instead.
 func (*AppendAudit) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AppendAudit) GetRequester() string {
@@ -4068,7 +4152,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4080,7 +4164,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4093,7 +4177,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -4156,7 +4240,7 @@ type AuditRecords struct {
 
 func (x *AuditRecords) Reset() {
 	*x = AuditRecords{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4168,7 +4252,7 @@ func (x *AuditRecords) String() string {
 func (*AuditRecords) ProtoMessage() {}
 
 func (x *AuditRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4181,7 +4265,7 @@ func (x *AuditRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecords.ProtoReflect.Descriptor instead.
 func (*AuditRecords) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *AuditRecords) GetRecords() []*AuditRecord {
@@ -4215,7 +4299,7 @@ type DirectoryRecord struct {
 
 func (x *DirectoryRecord) Reset() {
 	*x = DirectoryRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4227,7 +4311,7 @@ func (x *DirectoryRecord) String() string {
 func (*DirectoryRecord) ProtoMessage() {}
 
 func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4240,7 +4324,7 @@ func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirectoryRecord.ProtoReflect.Descriptor instead.
 func (*DirectoryRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DirectoryRecord) GetRecord() isDirectoryRecord_Record {
@@ -4423,7 +4507,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4435,7 +4519,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4448,7 +4532,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SnapshotHeader) GetVersion() uint32 {
@@ -4538,7 +4622,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4550,7 +4634,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4563,7 +4647,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *NodeRecord) GetJoined() *JoinNode {
@@ -4658,7 +4742,7 @@ type NamespaceRecord struct {
 
 func (x *NamespaceRecord) Reset() {
 	*x = NamespaceRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4670,7 +4754,7 @@ func (x *NamespaceRecord) String() string {
 func (*NamespaceRecord) ProtoMessage() {}
 
 func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4683,7 +4767,7 @@ func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceRecord.ProtoReflect.Descriptor instead.
 func (*NamespaceRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *NamespaceRecord) GetNamespace() []byte {
@@ -4722,7 +4806,7 @@ type ClaimsRecord struct {
 
 func (x *ClaimsRecord) Reset() {
 	*x = ClaimsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4734,7 +4818,7 @@ func (x *ClaimsRecord) String() string {
 func (*ClaimsRecord) ProtoMessage() {}
 
 func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4747,7 +4831,7 @@ func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimsRecord.ProtoReflect.Descriptor instead.
 func (*ClaimsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ClaimsRecord) GetShard() uint32 {
@@ -4777,7 +4861,7 @@ type RequestsRecord struct {
 
 func (x *RequestsRecord) Reset() {
 	*x = RequestsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4789,7 +4873,7 @@ func (x *RequestsRecord) String() string {
 func (*RequestsRecord) ProtoMessage() {}
 
 func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4802,7 +4886,7 @@ func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestsRecord.ProtoReflect.Descriptor instead.
 func (*RequestsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RequestsRecord) GetRequestIds() []byte {
@@ -4830,7 +4914,7 @@ type SnapshotEnd struct {
 
 func (x *SnapshotEnd) Reset() {
 	*x = SnapshotEnd{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4842,7 +4926,7 @@ func (x *SnapshotEnd) String() string {
 func (*SnapshotEnd) ProtoMessage() {}
 
 func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4855,7 +4939,7 @@ func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotEnd.ProtoReflect.Descriptor instead.
 func (*SnapshotEnd) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SnapshotEnd) GetStateHash() []byte {
@@ -4880,7 +4964,7 @@ type NamespaceSelector struct {
 
 func (x *NamespaceSelector) Reset() {
 	*x = NamespaceSelector{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4892,7 +4976,7 @@ func (x *NamespaceSelector) String() string {
 func (*NamespaceSelector) ProtoMessage() {}
 
 func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4905,7 +4989,7 @@ func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceSelector.ProtoReflect.Descriptor instead.
 func (*NamespaceSelector) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *NamespaceSelector) GetTenant() string {
@@ -4948,7 +5032,7 @@ type PurgeNamespaces struct {
 
 func (x *PurgeNamespaces) Reset() {
 	*x = PurgeNamespaces{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4960,7 +5044,7 @@ func (x *PurgeNamespaces) String() string {
 func (*PurgeNamespaces) ProtoMessage() {}
 
 func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4973,7 +5057,7 @@ func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeNamespaces.ProtoReflect.Descriptor instead.
 func (*PurgeNamespaces) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PurgeNamespaces) GetSelector() *NamespaceSelector {
@@ -5027,7 +5111,7 @@ type PurgeRecord struct {
 
 func (x *PurgeRecord) Reset() {
 	*x = PurgeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5039,7 +5123,7 @@ func (x *PurgeRecord) String() string {
 func (*PurgeRecord) ProtoMessage() {}
 
 func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5052,7 +5136,7 @@ func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRecord.ProtoReflect.Descriptor instead.
 func (*PurgeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PurgeRecord) GetSelector() *NamespaceSelector {
@@ -5176,7 +5260,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x1d\n" +
 	"\n" +
 	"from_shard\x18\x03 \x01(\rR\tfromShard\x12\x19\n" +
-	"\bto_shard\x18\x04 \x01(\rR\atoShard\"\xb1\x04\n" +
+	"\bto_shard\x18\x04 \x01(\rR\atoShard\"\xfa\x04\n" +
 	"\x0eSessionCommand\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\fR\x04node\x12\x14\n" +
@@ -5190,7 +5274,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06commit\x18\n" +
 	" \x01(\v2\x1a.kvtier.v1.CommitMigrationH\x00R\x06commit\x121\n" +
 	"\x05abort\x18\v \x01(\v2\x19.kvtier.v1.AbortMigrationH\x00R\x05abort\x122\n" +
-	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOverB\b\n" +
+	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOver\x12G\n" +
+	"\x10change_namespace\x18\r \x01(\v2\x1a.kvtier.v1.ChangeNamespaceH\x00R\x0fchangeNamespaceB\b\n" +
 	"\x06change\"\x9d\x01\n" +
 	"\vOpenSession\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x126\n" +
@@ -5231,11 +5316,14 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\bTakeOver\x12-\n" +
 	"\x05chain\x18\x01 \x01(\v2\x17.kvtier.v1.SessionChainR\x05chain\x12\x1c\n" +
 	"\trequester\x18\x02 \x01(\tR\trequester\x12\x1a\n" +
-	"\bsequence\x18\x03 \x01(\x04R\bsequence\"N\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\"R\n" +
+	"\x0fChangeNamespace\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1c\n" +
+	"\trequester\x18\x02 \x01(\tR\trequester\"N\n" +
 	"\x0eExpireSessions\x12\x1a\n" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12 \n" +
 	"\fused_unix_ms\x18\x02 \x03(\x03R\n" +
-	"usedUnixMs\"\xa3\x06\n" +
+	"usedUnixMs\"\xde\x06\n" +
 	"\rSessionRecord\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x14\n" +
@@ -5262,7 +5350,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06pinned\x18\x14 \x01(\bR\x06pinned\x12%\n" +
 	"\x0emigration_pins\x18\x15 \x01(\bR\rmigrationPins\x12\x1f\n" +
 	"\vfirst_epoch\x18\x16 \x01(\x04R\n" +
-	"firstEpoch\"\xba\x01\n" +
+	"firstEpoch\x129\n" +
+	"\x19namespace_changed_unix_ms\x18\x17 \x01(\x03R\x16namespaceChangedUnixMs\"\xba\x01\n" +
 	"\vPlanOptions\x121\n" +
 	"\x15node_bytes_per_second\x18\x01 \x01(\x04R\x12nodeBytesPerSecond\x123\n" +
 	"\x16total_bytes_per_second\x18\x02 \x01(\x04R\x13totalBytesPerSecond\x12\x1f\n" +
@@ -5505,7 +5594,7 @@ func file_kvtier_v1_directory_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_kvtier_v1_directory_proto_goTypes = []any{
 	(NodeState)(0),            // 0: kvtier.v1.NodeState
 	(StopPhase)(0),            // 1: kvtier.v1.StopPhase
@@ -5540,33 +5629,34 @@ var file_kvtier_v1_directory_proto_goTypes = []any{
 	(*CommitMigration)(nil),   // 30: kvtier.v1.CommitMigration
 	(*AbortMigration)(nil),    // 31: kvtier.v1.AbortMigration
 	(*TakeOver)(nil),          // 32: kvtier.v1.TakeOver
-	(*ExpireSessions)(nil),    // 33: kvtier.v1.ExpireSessions
-	(*SessionRecord)(nil),     // 34: kvtier.v1.SessionRecord
-	(*PlanOptions)(nil),       // 35: kvtier.v1.PlanOptions
-	(*PlanStep)(nil),          // 36: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),        // 37: kvtier.v1.PlanRecord
-	(*LeftBlocks)(nil),        // 38: kvtier.v1.LeftBlocks
-	(*StartPlan)(nil),         // 39: kvtier.v1.StartPlan
-	(*UpdatePlanSteps)(nil),   // 40: kvtier.v1.UpdatePlanSteps
-	(*StepResult)(nil),        // 41: kvtier.v1.StepResult
-	(*StartPlanRound)(nil),    // 42: kvtier.v1.StartPlanRound
-	(*SetPlanState)(nil),      // 43: kvtier.v1.SetPlanState
-	(*SetPlanOptions)(nil),    // 44: kvtier.v1.SetPlanOptions
-	(*UndrainNode)(nil),       // 45: kvtier.v1.UndrainNode
-	(*AppendAudit)(nil),       // 46: kvtier.v1.AppendAudit
-	(*AuditRecord)(nil),       // 47: kvtier.v1.AuditRecord
-	(*AuditRecords)(nil),      // 48: kvtier.v1.AuditRecords
-	(*DirectoryRecord)(nil),   // 49: kvtier.v1.DirectoryRecord
-	(*SnapshotHeader)(nil),    // 50: kvtier.v1.SnapshotHeader
-	(*NodeRecord)(nil),        // 51: kvtier.v1.NodeRecord
-	(*NamespaceRecord)(nil),   // 52: kvtier.v1.NamespaceRecord
-	(*ClaimsRecord)(nil),      // 53: kvtier.v1.ClaimsRecord
-	(*RequestsRecord)(nil),    // 54: kvtier.v1.RequestsRecord
-	(*SnapshotEnd)(nil),       // 55: kvtier.v1.SnapshotEnd
-	(*NamespaceSelector)(nil), // 56: kvtier.v1.NamespaceSelector
-	(*PurgeNamespaces)(nil),   // 57: kvtier.v1.PurgeNamespaces
-	(*PurgeRecord)(nil),       // 58: kvtier.v1.PurgeRecord
-	(Tier)(0),                 // 59: kvtier.v1.Tier
+	(*ChangeNamespace)(nil),   // 33: kvtier.v1.ChangeNamespace
+	(*ExpireSessions)(nil),    // 34: kvtier.v1.ExpireSessions
+	(*SessionRecord)(nil),     // 35: kvtier.v1.SessionRecord
+	(*PlanOptions)(nil),       // 36: kvtier.v1.PlanOptions
+	(*PlanStep)(nil),          // 37: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),        // 38: kvtier.v1.PlanRecord
+	(*LeftBlocks)(nil),        // 39: kvtier.v1.LeftBlocks
+	(*StartPlan)(nil),         // 40: kvtier.v1.StartPlan
+	(*UpdatePlanSteps)(nil),   // 41: kvtier.v1.UpdatePlanSteps
+	(*StepResult)(nil),        // 42: kvtier.v1.StepResult
+	(*StartPlanRound)(nil),    // 43: kvtier.v1.StartPlanRound
+	(*SetPlanState)(nil),      // 44: kvtier.v1.SetPlanState
+	(*SetPlanOptions)(nil),    // 45: kvtier.v1.SetPlanOptions
+	(*UndrainNode)(nil),       // 46: kvtier.v1.UndrainNode
+	(*AppendAudit)(nil),       // 47: kvtier.v1.AppendAudit
+	(*AuditRecord)(nil),       // 48: kvtier.v1.AuditRecord
+	(*AuditRecords)(nil),      // 49: kvtier.v1.AuditRecords
+	(*DirectoryRecord)(nil),   // 50: kvtier.v1.DirectoryRecord
+	(*SnapshotHeader)(nil),    // 51: kvtier.v1.SnapshotHeader
+	(*NodeRecord)(nil),        // 52: kvtier.v1.NodeRecord
+	(*NamespaceRecord)(nil),   // 53: kvtier.v1.NamespaceRecord
+	(*ClaimsRecord)(nil),      // 54: kvtier.v1.ClaimsRecord
+	(*RequestsRecord)(nil),    // 55: kvtier.v1.RequestsRecord
+	(*SnapshotEnd)(nil),       // 56: kvtier.v1.SnapshotEnd
+	(*NamespaceSelector)(nil), // 57: kvtier.v1.NamespaceSelector
+	(*PurgeNamespaces)(nil),   // 58: kvtier.v1.PurgeNamespaces
+	(*PurgeRecord)(nil),       // 59: kvtier.v1.PurgeRecord
+	(Tier)(0),                 // 60: kvtier.v1.Tier
 }
 var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	12, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
@@ -5579,19 +5669,19 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	21, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
 	11, // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
 	22, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
-	33, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
-	39, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
-	40, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
-	42, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
-	43, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
-	45, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
-	46, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
-	44, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
-	57, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
+	34, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
+	40, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
+	41, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
+	43, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
+	44, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
+	46, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
+	47, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
+	45, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
+	58, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
 	10, // 19: kvtier.v1.DirectoryCommand.finalize_version:type_name -> kvtier.v1.FinalizeVersion
 	14, // 20: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
 	13, // 21: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
-	59, // 22: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
+	60, // 22: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
 	0,  // 23: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
 	1,  // 24: kvtier.v1.SetNodeState.stop_phase:type_name -> kvtier.v1.StopPhase
 	23, // 25: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
@@ -5603,50 +5693,51 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	30, // 31: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
 	31, // 32: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
 	32, // 33: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
-	27, // 34: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
-	24, // 35: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	59, // 36: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
-	24, // 37: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
-	2,  // 38: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
-	24, // 39: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
-	27, // 40: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	59, // 41: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
-	6,  // 42: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
-	4,  // 43: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
-	35, // 44: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
-	36, // 45: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
-	5,  // 46: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
-	38, // 47: kvtier.v1.PlanRecord.left:type_name -> kvtier.v1.LeftBlocks
-	7,  // 48: kvtier.v1.LeftBlocks.cause:type_name -> kvtier.v1.LeftCause
-	37, // 49: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	41, // 50: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
-	6,  // 51: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	36, // 52: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
-	5,  // 53: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
-	38, // 54: kvtier.v1.SetPlanState.left:type_name -> kvtier.v1.LeftBlocks
-	35, // 55: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
-	47, // 56: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
-	50, // 57: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
-	51, // 58: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
-	52, // 59: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
-	53, // 60: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
-	54, // 61: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
-	55, // 62: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
-	34, // 63: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
-	37, // 64: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
-	48, // 65: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
-	58, // 66: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
-	12, // 67: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
-	0,  // 68: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	3,  // 69: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
-	1,  // 70: kvtier.v1.NodeRecord.stop_phase:type_name -> kvtier.v1.StopPhase
-	56, // 71: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
-	56, // 72: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
-	73, // [73:73] is the sub-list for method output_type
-	73, // [73:73] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	33, // 34: kvtier.v1.SessionCommand.change_namespace:type_name -> kvtier.v1.ChangeNamespace
+	27, // 35: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
+	24, // 36: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
+	60, // 37: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
+	24, // 38: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
+	2,  // 39: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
+	24, // 40: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
+	27, // 41: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
+	60, // 42: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
+	6,  // 43: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
+	4,  // 44: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
+	36, // 45: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
+	37, // 46: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
+	5,  // 47: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
+	39, // 48: kvtier.v1.PlanRecord.left:type_name -> kvtier.v1.LeftBlocks
+	7,  // 49: kvtier.v1.LeftBlocks.cause:type_name -> kvtier.v1.LeftCause
+	38, // 50: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
+	42, // 51: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
+	6,  // 52: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
+	37, // 53: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	5,  // 54: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	39, // 55: kvtier.v1.SetPlanState.left:type_name -> kvtier.v1.LeftBlocks
+	36, // 56: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
+	48, // 57: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
+	51, // 58: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
+	52, // 59: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
+	53, // 60: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
+	54, // 61: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
+	55, // 62: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
+	56, // 63: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
+	35, // 64: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
+	38, // 65: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
+	49, // 66: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
+	59, // 67: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
+	12, // 68: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
+	0,  // 69: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
+	3,  // 70: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
+	1,  // 71: kvtier.v1.NodeRecord.stop_phase:type_name -> kvtier.v1.StopPhase
+	57, // 72: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
+	57, // 73: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
+	74, // [74:74] is the sub-list for method output_type
+	74, // [74:74] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_directory_proto_init() }
@@ -5687,8 +5778,9 @@ func file_kvtier_v1_directory_proto_init() {
 		(*SessionCommand_Commit)(nil),
 		(*SessionCommand_Abort)(nil),
 		(*SessionCommand_TakeOver)(nil),
+		(*SessionCommand_ChangeNamespace)(nil),
 	}
-	file_kvtier_v1_directory_proto_msgTypes[40].OneofWrappers = []any{
+	file_kvtier_v1_directory_proto_msgTypes[41].OneofWrappers = []any{
 		(*DirectoryRecord_Header)(nil),
 		(*DirectoryRecord_Node)(nil),
 		(*DirectoryRecord_Namespace)(nil),
@@ -5705,7 +5797,7 @@ func file_kvtier_v1_directory_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_directory_proto_rawDesc), len(file_kvtier_v1_directory_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   50,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

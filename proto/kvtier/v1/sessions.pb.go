@@ -98,7 +98,7 @@ type SessionInfo struct {
 	OwnerName string `protobuf:"bytes,6,opt,name=owner_name,json=ownerName,proto3" json:"owner_name,omitempty"`
 	// gRPC address of that node. Empty: none.
 	OwnerAddress string `protobuf:"bytes,7,opt,name=owner_address,json=ownerAddress,proto3" json:"owner_address,omitempty"`
-	// Ownership epoch, from 1. It increases with each new owner.
+	// Ownership epoch, from 1. It increases with each new owner or namespace.
 	Epoch uint64 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// State.
 	State SessionState `protobuf:"varint,9,opt,name=state,proto3,enum=kvtier.v1.SessionState" json:"state,omitempty"`

@@ -42,6 +42,10 @@ const (
 type SessionsServiceClient interface {
 	// OpenSession creates or reopens a session on this node. If its owner is down, this node takes it
 	// over with as much of the chain as can be recovered.
+	//
+	// If the session is in another namespace of the same model, it restarts in the caller's, with an
+	// empty chain and a higher epoch. That fails with FROZEN during a migration, with OVER_QUOTA within
+	// a minute of the previous change, and with INVALID for another model.
 	OpenSession(ctx context.Context, in *OpenSessionRequest, opts ...grpc.CallOption) (*OpenSessionResponse, error)
 	// AppendSession appends blocks. It is idempotent: overlapping blocks are compared.
 	//
@@ -159,6 +163,10 @@ func (c *sessionsServiceClient) CancelMigration(ctx context.Context, in *CancelM
 type SessionsServiceServer interface {
 	// OpenSession creates or reopens a session on this node. If its owner is down, this node takes it
 	// over with as much of the chain as can be recovered.
+	//
+	// If the session is in another namespace of the same model, it restarts in the caller's, with an
+	// empty chain and a higher epoch. That fails with FROZEN during a migration, with OVER_QUOTA within
+	// a minute of the previous change, and with INVALID for another model.
 	OpenSession(context.Context, *OpenSessionRequest) (*OpenSessionResponse, error)
 	// AppendSession appends blocks. It is idempotent: overlapping blocks are compared.
 	//

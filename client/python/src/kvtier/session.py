@@ -72,6 +72,7 @@ class SessionInfo:
     tokens: int
     # Whether `migrate_here` leaves it on its owner. Set by `pin=True`, `migrate`, a drain or a rebalance.
     pinned: bool
+    namespace: bytes = b""  # id
 
 
 def _decode_info(message: pb.SessionInfo) -> SessionInfo:
@@ -85,6 +86,7 @@ def _decode_info(message: pb.SessionInfo) -> SessionInfo:
         message.blocks,
         message.tokens,
         message.pinned,
+        message.namespace_id,
     )
 
 
@@ -118,7 +120,7 @@ class Session:
         Args:
             client: Client of the node that should own the session.
             name: Session name, unique within the tenant.
-            ns: Namespace of its blocks.
+            ns: Namespace of its blocks. A session in another namespace of the same model restarts in this one.
             ttl: Seconds after its last use at which the session expires, or 0 for never. With None, an existing
                 session keeps its TTL, and a new one never expires. It does not affect the session's blocks.
             hashes: The engine's copy of the chain, used if a takeover cannot recover it.
@@ -130,6 +132,9 @@ class Session:
         Raises:
             MovedError: Another node owns the session. With migrate_here, the session is pinned there or
                 migrating to a third node, or this node is draining.
+            InvalidError: The session belongs to another model.
+            FrozenError: The session would have to change its namespace during a migration.
+            OverQuotaError: It would have to change its namespace twice within a minute.
             IncompatibleError: The node is not a cluster member.
         """
         request = pb.OpenSessionRequest(
@@ -151,6 +156,7 @@ class Session:
         self._client = client
         self._name = name
         self._source = source
+        self._epoch = response.session.epoch  # owned by the thread
         self._fork_count = fork.count()
         self._changed = threading.Condition()
         self._acked_blocks = response.session.blocks  # number of blocks that a quorum has acknowledged
@@ -268,7 +274,7 @@ class Session:
                 batch = self._pending[:_APPEND_BATCH]
 
             try:
-                append_session(self._client, self._name, first, batch, source=self._source)
+                self._send(first, batch)
             except FrozenError:
                 self._sleep(_FROZEN_RETRY_DELAY)
             except _PERMANENT_ERRORS as e:
@@ -282,6 +288,18 @@ class Session:
                     self._acked_blocks += len(batch)
                     del self._pending[: len(batch)]
                     self._changed.notify_all()
+
+    def _send(self, first: int, batch: list[bytes]) -> None:
+        """Append in a known epoch, so that no block joins a chain that has restarted in another namespace."""
+        try:
+            append_session(self._client, self._name, first, batch, source=self._source, epoch=self._epoch)
+        except MovedError:
+            # The epoch also rises if the session migrates away and back, or if the directory is restored.
+            current = session_info(self._client, self._name)
+            if (current.owner, current.namespace) != (self.info.owner, self.info.namespace):
+                raise
+            self._epoch = current.epoch
+            append_session(self._client, self._name, first, batch, source=self._source, epoch=self._epoch)
 
     def _sleep(self, backoff: float) -> None:
         """Wait for backoff seconds, or until appending stops."""
@@ -402,7 +420,7 @@ def migrate(
 
 
 def append_session(
-    client: Client, session: str, first_block: int, hashes: Sequence[bytes], *, source: bytes = b""
+    client: Client, session: str, first_block: int, hashes: Sequence[bytes], *, source: bytes = b"", epoch: int = 0
 ) -> None:
     """Append blocks synchronously, without the queue and retries of `Session`.
 
@@ -412,14 +430,15 @@ def append_session(
         first_block: Chain position of hashes[0].
         hashes: Block hashes. Any that overlap the session's chain must match it.
         source: ID of the node that stores the blocks. The owner copies them from there.
+        epoch: The epoch in which the session must be, or 0 for any.
 
     Raises:
         InvalidError: The hashes conflict with the chain or leave a gap.
         FrozenError: The session is frozen for the last step of a migration.
-        MovedError: Another node owns the session.
+        MovedError: Another node owns the session, or it is in another epoch.
     """
     request = pb.AppendSessionRequest(
-        session=session, first_block=first_block, block_hashes=pack_hashes(hashes), source=source
+        session=session, first_block=first_block, block_hashes=pack_hashes(hashes), source=source, epoch=epoch
     )
     conn = client._connection()
     conn.unary(conn.sessions.AppendSession, request, "append to session", client.timeouts.call)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import dataclasses
 import json
 import subprocess
 import threading
@@ -423,6 +424,28 @@ def test_appends_queue_while_node_is_unavailable(nodes: Nodes, engines) -> None:
     session_request.saved(20, hashes[20:30])
     session_request.end()
     engine.wait_for_blocks("talk", 30)
+
+
+@pytest.mark.parametrize("old_history", ["grows", "diverges"])
+def test_session_follows_a_rollout(nodes: Nodes, engines, caplog: pytest.LogCaptureFixture, old_history: str) -> None:
+    node = nodes(bootstrap="true", **CLUSTER)
+    old, new = engines(node), engines(node, layout=dataclasses.replace(LAYOUT, dtype="float64"))
+    old_request = old.request(SessionParams("chat"), chain(1, 9), saved=3)
+    old.wait_for_blocks("chat", 3)
+
+    # The hashes are the same, so only the epoch tells the old engine's appends from the new one's.
+    new.request(SessionParams("chat"), chain(1, 5)).end()
+    new.wait_for_blocks("chat", 5)
+    followed = kvtier.session_info(new.client, "chat")
+    assert followed.namespace == new.ns.id
+
+    # The old engine neither extends the new chain nor takes the session back, but its blocks are cached.
+    hashes = chain(1, 9) if old_history == "grows" else chain(2, 9)
+    old.save(old_request, hashes)
+    old_request.end()
+    eventually("the refusal", lambda: "changed its namespace less than a minute ago" in caplog.text)
+    assert kvtier.session_info(new.client, "chat") == followed
+    assert old.client.lookup(old.ns, hashes).usable_blocks == 9
 
 
 def test_closed_session_is_recreated(nodes: Nodes, engines, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,6 +25,7 @@ const (
 	sessionMigrated      = "session moved"
 	sessionTakenOver     = "session taken over"
 	sessionClosed        = "session closed by force"
+	sessionRestarted     = "session restarted"
 )
 
 // AuditRecord is an immutable entry of the audit log.

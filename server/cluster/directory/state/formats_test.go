@@ -46,6 +46,11 @@ var frozenCommands = []string{
 	`finalize_version {version: 6 requester: "o"}`,
 	`tick {digest: true}`,
 	`set_node_state {node: "successor's ID.." incarnation: 1 stop_phase: STOP_PHASE_REQUESTED remove_after_ms: 8}`,
+	`join_node {node: "ID of the node z" incarnation: 1 name: "z" release: 6}`,
+	`put_namespace {namespace: $ENCODED}`,
+	`put_namespace {namespace: $SALTED}`,
+	`session {$S node: "ID of the node z" open {namespace_id: $NS}}`,
+	`session {$S node: $A epoch: $EPOCH change_namespace {namespace_id: $SALTED_NS requester: "engine:e"}}`,
 }
 
 // Replicas of two releases apply one log, so the effect of each command is a format too.
@@ -56,20 +61,28 @@ func TestFrozenFormats(t *testing.T) {
 	ns, err := paging.DecodeNamespace(encoded)
 	golden.NoError(t, err)
 	id := ns.ID()
+	salted := *ns
+	salted.Salt = []byte("salt")
+	saltedID := salted.ID()
 	claim := runs.Claim{Parts: paging.PartsOf(1).With(70), Run: runs.Members{{1, 5: 2}, {3}}}
 	changes := AppendChange(nil, statetest.SpreadKey(1), claim)
 	golden.Bytes(t, "claim changes", changes)
 
 	variables := map[string]string{
-		"A":       `"ID of the node x"`,
-		"B":       `"ID of the node y"`,
-		"S":       `session: "t/s"`,
-		"NS":      fmt.Sprintf("%q", id[:]),
-		"ENCODED": fmt.Sprintf("%q", encoded),
-		"CHANGES": fmt.Sprintf("%q", changes),
-		"CHAIN":   fmt.Sprintf("chain {blocks: 1 tokens: 16 tip: %q hash: %q}", golden.ID(1), golden.ID(2)),
+		"A":         `"ID of the node x"`,
+		"B":         `"ID of the node y"`,
+		"S":         `session: "t/s"`,
+		"NS":        fmt.Sprintf("%q", id[:]),
+		"ENCODED":   fmt.Sprintf("%q", encoded),
+		"CHANGES":   fmt.Sprintf("%q", changes),
+		"SALTED":    fmt.Sprintf("%q", paging.EncodeNamespace(&salted)),
+		"SALTED_NS": fmt.Sprintf("%q", saltedID[:]),
+		"CHAIN":     fmt.Sprintf("chain {blocks: 1 tokens: 16 tip: %q hash: %q}", golden.ID(1), golden.ID(2)),
 	}
 	for i, text := range frozenCommands {
+		session, _ := s.Session("t/s")
+		variables["EPOCH"] = fmt.Sprint(session.GetEpoch())
+
 		c := &kvtierv1.DirectoryCommand{}
 		expanded := os.Expand(text, func(name string) string { return variables[name] })
 		golden.NoError(t, prototext.Unmarshal([]byte(expanded), c))

@@ -373,6 +373,59 @@ func TestSessionsExpire(t *testing.T) {
 	}
 }
 
+// The directory checks a change of namespace itself, because the proposer's replica may be out of date.
+func TestChangeOfNamespaceIsChecked(t *testing.T) {
+	f := newSessionFixture(t)
+	variant := func(edit func(*paging.Namespace)) paging.NamespaceID {
+		encoded, _ := f.s.Namespace(f.ns)
+		ns, err := paging.DecodeNamespace(encoded)
+		if err != nil {
+			t.Fatal(err)
+		}
+		edit(ns)
+		f.mustApply(OK, PutNamespaceCommand(ns))
+		return ns.ID()
+	}
+	salted := variant(func(ns *paging.Namespace) { ns.Salt = []byte("new") })
+	otherModel := variant(func(ns *paging.Namespace) { ns.Layout.Model = "other" })
+	otherTenant := variant(func(ns *paging.Namespace) { ns.Tenant = "other" })
+
+	apply := func(want Result, c *kvtierv1.DirectoryCommand, nowMillis int64) {
+		t.Helper()
+		c.GetSession().Session = "t/s"
+		c.NowUnixMs = nowMillis
+		f.mustApply(want, c)
+	}
+	change := func(epoch uint64, to []byte) *kvtierv1.DirectoryCommand {
+		return sessionCommand(node2, epoch, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_ChangeNamespace{
+			ChangeNamespace: &kvtierv1.ChangeNamespace{NamespaceId: to},
+		}})
+	}
+
+	apply(Unknown, change(epoch1, salted[:]), 1)
+	apply(OK, f.openSession(node1), 1)
+	apply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 5}), 1)
+	apply(Invalid, change(epoch1, salted[:5]), 1)
+	apply(Invalid, change(epoch1, f.ns[:]), 1)
+	apply(Invalid, change(epoch1, otherModel[:]), 1)
+	apply(Invalid, change(epoch1, otherTenant[:]), 1)
+	apply(Unknown, change(epoch1, make([]byte, len(salted))), 1)
+	apply(Stale, change(epoch2, salted[:]), 1)
+	apply(OK, prepareCommand(node1, epoch1, migration1, node2), 1)
+	apply(Frozen, change(epoch1, salted[:]), 1)
+	apply(OK, abortCommand(node1, epoch1, migration1), 1)
+
+	apply(OK, change(epoch1, salted[:]), 1000)
+	apply(Stale, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 6}), 1000)
+	if blocks := f.s.SessionBlocks("t"); blocks != 0 {
+		t.Errorf("the tenant is charged for %d blocks of the old chain", blocks)
+	}
+
+	f.s = snapshotAndRestore(t, f.s)
+	apply(Full, change(epoch3, f.ns[:]), 60_999)
+	apply(OK, change(epoch3, f.ns[:]), 61_000)
+}
+
 // A record takes at most 400 bytes, plus the migration fields.
 func TestSessionRecordIsSmall(t *testing.T) {
 	record := &Session{

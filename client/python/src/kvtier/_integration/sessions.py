@@ -7,6 +7,7 @@ nothing to do with the session: it applies to the request's own blocks, when the
 
 A session is a named chain of block hashes, typically a conversation, that one node owns. The
 request field "migrate_here" (default true) allows migrating the session to the engine's own node.
+If the session is in another namespace, the node restarts it in the engine's when it is opened.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ class _TrackedSession:
     hashes: list[bytes] = field(default_factory=list)  # the chain of saved blocks
     diverged: bool = False  # hashes no longer extends what was appended
     busy: bool = False  # a worker thread is running or queued
-    abandoned: bool = False  # appending has stopped after an unrecoverable error
+    abandoned: bool = False  # appending has stopped after an error, until the session's next request
     # Owned by the one worker thread that runs while busy is set.
     session: Session | None = None
     opened_with: SessionParams | None = None
@@ -249,6 +250,7 @@ class SessionTracker:
             if params.ttl:
                 tracked.params = replace(tracked.params, ttl=params.ttl)
             tracked.active_requests += 1
+            tracked.abandoned = False  # the cause may have passed, such as the limit on changes of namespace
             return tracked
 
     def schedule(self, tracked: _TrackedSession) -> None:
@@ -443,6 +445,8 @@ class SessionTracker:
             current = session_info(self._client, tracked.params.session)
             if current.owner != tracked.session.info.owner:
                 raise MovedError(f"the session has migrated to node {current.owner_name}")
+            if current.namespace != tracked.session.info.namespace:
+                raise MovedError("the session has followed its conversation into another namespace")
             tracked.needs_pin = current.pinned
             self._close_handle(tracked)
             close_session(self._client, tracked.params.session)

@@ -320,7 +320,7 @@ class DropClaims(_message.Message):
     def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., from_shard: _Optional[int] = ..., to_shard: _Optional[int] = ...) -> None: ...
 
 class SessionCommand(_message.Message):
-    __slots__ = ("session", "node", "epoch", "open", "append", "close", "retain", "prepare", "freeze", "commit", "abort", "take_over")
+    __slots__ = ("session", "node", "epoch", "open", "append", "close", "retain", "prepare", "freeze", "commit", "abort", "take_over", "change_namespace")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -333,6 +333,7 @@ class SessionCommand(_message.Message):
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     TAKE_OVER_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     session: str
     node: bytes
     epoch: int
@@ -345,7 +346,8 @@ class SessionCommand(_message.Message):
     commit: CommitMigration
     abort: AbortMigration
     take_over: TakeOver
-    def __init__(self, session: _Optional[str] = ..., node: _Optional[bytes] = ..., epoch: _Optional[int] = ..., open: _Optional[_Union[OpenSession, _Mapping]] = ..., append: _Optional[_Union[AppendSession, _Mapping]] = ..., close: _Optional[_Union[CloseSession, _Mapping]] = ..., retain: _Optional[_Union[RetainSession, _Mapping]] = ..., prepare: _Optional[_Union[PrepareMigration, _Mapping]] = ..., freeze: _Optional[_Union[FreezeMigration, _Mapping]] = ..., commit: _Optional[_Union[CommitMigration, _Mapping]] = ..., abort: _Optional[_Union[AbortMigration, _Mapping]] = ..., take_over: _Optional[_Union[TakeOver, _Mapping]] = ...) -> None: ...
+    change_namespace: ChangeNamespace
+    def __init__(self, session: _Optional[str] = ..., node: _Optional[bytes] = ..., epoch: _Optional[int] = ..., open: _Optional[_Union[OpenSession, _Mapping]] = ..., append: _Optional[_Union[AppendSession, _Mapping]] = ..., close: _Optional[_Union[CloseSession, _Mapping]] = ..., retain: _Optional[_Union[RetainSession, _Mapping]] = ..., prepare: _Optional[_Union[PrepareMigration, _Mapping]] = ..., freeze: _Optional[_Union[FreezeMigration, _Mapping]] = ..., commit: _Optional[_Union[CommitMigration, _Mapping]] = ..., abort: _Optional[_Union[AbortMigration, _Mapping]] = ..., take_over: _Optional[_Union[TakeOver, _Mapping]] = ..., change_namespace: _Optional[_Union[ChangeNamespace, _Mapping]] = ...) -> None: ...
 
 class OpenSession(_message.Message):
     __slots__ = ("namespace_id", "retention", "max_sessions", "pin")
@@ -445,6 +447,14 @@ class TakeOver(_message.Message):
     sequence: int
     def __init__(self, chain: _Optional[_Union[SessionChain, _Mapping]] = ..., requester: _Optional[str] = ..., sequence: _Optional[int] = ...) -> None: ...
 
+class ChangeNamespace(_message.Message):
+    __slots__ = ("namespace_id", "requester")
+    NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    namespace_id: bytes
+    requester: str
+    def __init__(self, namespace_id: _Optional[bytes] = ..., requester: _Optional[str] = ...) -> None: ...
+
 class ExpireSessions(_message.Message):
     __slots__ = ("sessions", "used_unix_ms")
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
@@ -454,7 +464,7 @@ class ExpireSessions(_message.Message):
     def __init__(self, sessions: _Optional[_Iterable[str]] = ..., used_unix_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SessionRecord(_message.Message):
-    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "migration", "target", "backup", "opened_unix_ms", "migrations", "migration_requester", "migration_bytes_per_second", "migration_tier", "migration_deadline_unix_ms", "pinned", "migration_pins", "first_epoch")
+    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "migration", "target", "backup", "opened_unix_ms", "migrations", "migration_requester", "migration_bytes_per_second", "migration_tier", "migration_deadline_unix_ms", "pinned", "migration_pins", "first_epoch", "namespace_changed_unix_ms")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
@@ -476,6 +486,7 @@ class SessionRecord(_message.Message):
     PINNED_FIELD_NUMBER: _ClassVar[int]
     MIGRATION_PINS_FIELD_NUMBER: _ClassVar[int]
     FIRST_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_CHANGED_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     session: str
     namespace_id: bytes
     owner: bytes
@@ -497,7 +508,8 @@ class SessionRecord(_message.Message):
     pinned: bool
     migration_pins: bool
     first_epoch: int
-    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ..., pinned: bool = ..., migration_pins: bool = ..., first_epoch: _Optional[int] = ...) -> None: ...
+    namespace_changed_unix_ms: int
+    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ..., pinned: bool = ..., migration_pins: bool = ..., first_epoch: _Optional[int] = ..., namespace_changed_unix_ms: _Optional[int] = ...) -> None: ...
 
 class PlanOptions(_message.Message):
     __slots__ = ("node_bytes_per_second", "total_bytes_per_second", "deadline_ms", "hot_window_ms")

@@ -83,6 +83,10 @@ class SessionsServiceServicer(object):
     def OpenSession(self, request, context):
         """OpenSession creates or reopens a session on this node. If its owner is down, this node takes it
         over with as much of the chain as can be recovered.
+
+        If the session is in another namespace of the same model, it restarts in the caller's, with an
+        empty chain and a higher epoch. That fails with FROZEN during a migration, with OVER_QUOTA within
+        a minute of the previous change, and with INVALID for another model.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
