@@ -29,7 +29,7 @@ type PrefetchRequest struct {
 // Ticket is the handle of a running prefetch, which the caller uses to follow or cancel it. It is
 // safe for concurrent use.
 type Ticket struct {
-	ID             uint64 // 0 if there was nothing to load
+	ID             uint64 // 0 if the node has not started the prefetch
 	AdmittedBlocks int    // blocks that will be loaded
 	RefusedBlocks  int    // blocks skipped for lack of space
 
@@ -95,7 +95,8 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 	if err != nil {
 		return nil, err
 	}
-	if t.ID == 0 {
+	if t.AdmittedBlocks == 0 { // no progress will follow
+		transport.prefetches.remove(t.ID)
 		t.finish(ReasonNone)
 	}
 
@@ -234,12 +235,14 @@ func (t *Ticket) Wait(ctx context.Context) (Reason, error) {
 	}
 }
 
-// Cancel stops the prefetch. Blocks that are already loaded stay cached. It is idempotent.
+// Cancel stops the prefetch and unpins its blocks, also after it has ended. Blocks that are already
+// loaded stay cached, but may be evicted. It is idempotent.
 func (t *Ticket) Cancel(ctx context.Context) error {
-	select {
-	case <-t.done:
+	t.mu.Lock()
+	holdsNothing := t.ID == 0 || t.reason == ReasonAttachmentEnded
+	t.mu.Unlock()
+	if holdsNothing {
 		return nil
-	default:
 	}
 
 	req := &kvtierv1.CancelRequest{Attachment: t.transport.id, Ticket: t.ID}

@@ -17,7 +17,7 @@ import (
 //  2. Each admitted block gets a timed pin, so that it is not evicted before the engine reads it.
 //  3. A goroutine loads the missing pages and reports each block to the handle when it arrives.
 //
-// A pin ends with the block's first use, at the deadline, or on Cancel.
+// A pin ends with the block's first use, at the deadline, or when the prefetches that share it are cancelled.
 
 // maxLoadingPrefetches limits the prefetches that load at the same time. The value lets one
 // tenant have 1,024, since paging.WithinShare allows it three quarters of the limit.
@@ -54,7 +54,7 @@ type PrefetchHandle struct {
 	ended  chan struct{} // closed when loading has ended
 
 	// Guarded by the indexLock.
-	owned    list.List  // the *block of each timed pin that Cancel would end
+	owned    list.List  // the *block of each timed pin that it is an owner of
 	pinned   []blockRef // per admitted block; zero if the block needs no page
 	reported []bool     // per admitted block: whether it has been added to ready
 	ready    []int      // indexes of resident blocks that Next has not returned yet
@@ -172,8 +172,8 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 
 		resident := l.rows[i].ready
 		if b := l.ensureBlockLocked(i); b != nil && !b.has(dropped) {
-			pin := timedPin{until: until, bytes: l.ns.slotBytesOf(wanted), owner: p, counted: !resident}
-			h.retention.startPrefetch(p.target, b, pin)
+			pin := timedPin{until: until, bytes: l.ns.slotBytesOf(wanted), counted: !resident}
+			h.retention.startPrefetch(p, b, pin)
 			p.pinned[i] = b.ref()
 		}
 		if resident {
@@ -250,9 +250,8 @@ func (p *PrefetchHandle) loadLocked(l *loader) {
 
 // unpinLocked releases a block, unless it has been used or another prefetch holds it.
 func (p *PrefetchHandle) unpinLocked(ref blockRef) {
-	h := p.h
-	if b := h.catalog.index.resolve(ref); b != nil && h.retention.prefetchOwner(p.target, b) == p {
-		h.retention.endPrefetch(p.target, b, &h.metrics.PrefetchWasted)
+	if b := p.h.catalog.index.resolve(ref); b != nil {
+		p.h.retention.leavePrefetch(p, b)
 	}
 }
 
@@ -283,7 +282,7 @@ func (p *PrefetchHandle) Cancel() {
 	defer p.h.mu.Unlock()
 
 	for p.owned.Len() > 0 {
-		p.h.retention.endPrefetch(p.target, p.owned.Front().Value.(*block), &p.h.metrics.PrefetchWasted)
+		p.h.retention.leavePrefetch(p, p.owned.Front().Value.(*block))
 		p.h.mu.maybeYield(4 * lookupCost)
 	}
 }

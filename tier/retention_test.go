@@ -590,3 +590,37 @@ func TestPriorityBytesEndWithTheTTL(t *testing.T) {
 		}
 	})
 }
+
+// Parallel samples prefetch the same blocks, and are aborted together.
+func TestSharedPinEndsWithItsLastPrefetch(t *testing.T) {
+	for _, count := range []int{2, 20} {
+		synctest.Test(t, func(t *testing.T) {
+			cache := openCache(t, singlePartNamespace(4*kib), 32*mib, tier.Config{}, newFakeDisk(32*mib))
+			req := tier.PrefetchRequest{
+				Namespace: cache.nsID, Hashes: promptHashes(1, 12), Deadline: time.Now().Add(time.Hour),
+			}
+			cache.putOnDiskOnly(req.Hashes)
+
+			var handles []*tier.PrefetchHandle
+			for range count {
+				handle, err := cache.Prefetch(req)
+				if err != nil {
+					t.Fatal(err)
+				}
+				awaitReadyRows(t, handle)
+				handles = append(handles, handle)
+			}
+
+			handles[0].Cancel()
+			if cache.Metrics().PrefetchPinnedBytes == 0 {
+				t.Errorf("one of %d prefetches has released the blocks of all", count)
+			}
+			for _, handle := range handles {
+				handle.Cancel()
+			}
+			if pinned := cache.Metrics().PrefetchPinnedBytes; pinned != 0 {
+				t.Errorf("%d bytes are pinned after all %d prefetches were cancelled", pinned, count)
+			}
+		})
+	}
+}

@@ -17,8 +17,8 @@ import (
 // maxPrefetches limits the unfinished prefetches of one attachment.
 const maxPrefetches = 1024
 
-// Prefetch starts loading pages in the background. Progress is reported through TakeEvents. The
-// ticket is 0 if there is nothing to wait for.
+// Prefetch starts loading pages in the background. If it has admitted blocks, their progress is
+// reported through TakeEvents. The ticket is 0 if the tenant's budget allows no prefetch.
 func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
 	if err := a.mgr.CheckServing(); err != nil {
 		return nil, err
@@ -78,7 +78,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		return nil, err
 	}
 
-	// Register the prefetch even if nothing has to be loaded, so that Detach stops it.
+	// Register the prefetch even if nothing has to be loaded, because it also pins the resident blocks.
 	ticket := a.mgr.nextID()
 	ctx, cancel := context.WithDeadline(a.ctx, req.Deadline)
 	p := &prefetch{handle: handle, cancel: cancel, deadline: req.Deadline, reported: handle.admittedBlocks == 0}
@@ -87,6 +87,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		return nil, errDetached
 	}
 
+	resp.Ticket = ticket
 	resp.RefusedBlocks = uint32(handle.refusedBlocks)
 	if handle.admittedBlocks == 0 {
 		handle.discardProgress(ctx)
@@ -104,7 +105,6 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		quota.release(costPages)
 	})
 
-	resp.Ticket = ticket
 	resp.AdmittedBlocks = uint32(handle.admittedBlocks)
 	return resp, nil
 }

@@ -2469,8 +2469,9 @@ type Load struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A random number other than 0. Each tenant has its own.
 	Id uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The request's arrival plus the hit's own prefill time, in Unix microseconds. Disks and links serve a
-	// tenant's earliest load first. It is not a deadline, and has no effect on other tenants.
+	// The request's arrival plus the hit's own prefill time, in Unix microseconds. An engine that schedules
+	// by priority moves it, to within a minute of the arrival. Disks and links serve a tenant's earliest
+	// load first. It is not a deadline, and has no effect on other tenants.
 	DueUnixMicros int64 `protobuf:"varint,2,opt,name=due_unix_micros,json=dueUnixMicros,proto3" json:"due_unix_micros,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3817,7 +3818,8 @@ func (x *PrefetchRequest) GetLoad() *Load {
 // PrefetchResponse is the response of Prefetch.
 type PrefetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Identifies the prefetch in PrefetchProgress and Cancel. 0: there was nothing to load.
+	// Identifies the prefetch in Cancel, which also releases the blocks that were already resident.
+	// PrefetchProgress follows only if admitted_blocks is not 0. 0: the prefetch has not started.
 	Ticket uint64 `protobuf:"varint,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	// Blocks that will be loaded.
 	AdmittedBlocks uint32 `protobuf:"varint,2,opt,name=admitted_blocks,json=admittedBlocks,proto3" json:"admitted_blocks,omitempty"`

@@ -1141,7 +1141,7 @@ class Client:
             ticket = Ticket(
                 conn, response.ticket, count_blocks(hashes), response.admitted_blocks, response.refused_blocks
             )
-            if response.ticket:
+            if response.admitted_blocks:
                 conn.register_ticket(ticket)
             else:
                 ticket.finish(Reason.NONE)

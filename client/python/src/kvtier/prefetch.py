@@ -18,7 +18,7 @@ class Ticket:
     """Tracks the progress of `Client.prefetch`.
 
     Attributes:
-        id: The node's ID for the prefetch, or 0 if there was nothing to load.
+        id: The node's ID for the prefetch, or 0 if the node has not started it.
         admitted: Number of blocks that will be loaded.
         refused: Number of blocks skipped for lack of space. For HBM, they are the end of the stored prefix.
     """
@@ -34,6 +34,7 @@ class Ticket:
         self._ready: list[int] = []
         self._seen: set[int] = set()
         self._ended: Reason | None = None
+        self._is_cancelled = False
 
     def update(self, progress: pb.PrefetchProgress) -> None:
         """Apply a progress event from the node. For internal use."""
@@ -106,10 +107,11 @@ class Ticket:
 
     @shielded
     def cancel(self) -> None:
-        """Stop the prefetch. Blocks that are already loaded stay cached, but may be evicted. Idempotent."""
+        """Stop the prefetch and unpin its blocks, also after it has ended. They stay cached. Idempotent."""
         self._conn.check_not_forked("the prefetch")
-        if not self.id or self._ended not in (None, Reason.NONE):
+        if not self.id or self._is_cancelled or self._ended is Reason.ATTACHMENT_ENDED:
             return
         request = pb.CancelRequest(attachment=self._conn.attachment, ticket=self.id)
         self._conn.unary(self._conn.pages.Cancel, request, "cancel", self._conn.timeouts.call)
+        self._is_cancelled = True
         self.finish(Reason.CANCELLED)

@@ -292,7 +292,7 @@ def test_prefetch_and_retention(nodes: Nodes) -> None:
         assert ticket.wait(5) is kvtier.Reason.NONE
 
         ticket.cancel()
-        assert client.prefetch(ns, hashes).id == 0, "nothing is left to prefetch"
+        assert client.prefetch(ns, hashes).admitted == 0, "nothing is left to prefetch"
         with client.fetch(ns, hashes) as lease:
             assert set(lease.tiers) == {kvtier.Tier.RAM}
             assert_pages(lease, hashes)
