@@ -22,6 +22,10 @@ const (
 	// noisyWait is a forecast that a pause of the node or of a peer could explain.
 	noisyWait = time.Second
 
+	// maxOvertakenWait is how long a load may take, from its admission, once more urgent ones have overtaken it.
+	// Engines accept a forecast of up to four minutes, and give up after eight.
+	maxOvertakenWait = 6 * time.Minute
+
 	// maxForecast keeps a rate near zero from overflowing a Duration.
 	maxForecast = 24 * time.Hour
 )
@@ -76,7 +80,8 @@ func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait tim
 // decision in a burst counts the ones before it.
 func (f *fetch) decideLocked(reads *readPlan, certainRows int, maxWait time.Duration) Admission {
 	loads, now := &f.ns.tenant.loads, time.Now()
-	ahead := f.bytesAheadLocked(reads)
+	earlier, overtaken := loads.around(&f.req, now)
+	ahead := f.bytesAheadLocked(reads, earlier)
 	slowest, wait := f.longestWaitLocked(reads, ahead, f.plannedRows)
 	admission := Admission{Blocks: f.plannedRows, Forecast: wait}
 
@@ -85,7 +90,7 @@ func (f *fetch) decideLocked(reads *readPlan, certainRows int, maxWait time.Dura
 		_, certainWait := f.longestWaitLocked(reads, ahead, certainRows)
 		restShare := float64(f.plannedRows-certainRows) / float64(f.plannedRows)
 		limit := max(time.Duration(float64(maxWait)*restShare), min(maxWait, noisyWait))
-		admission.Declined = wait-certainWait > limit
+		admission.Declined = wait-certainWait > limit || f.wouldStarveLocked(reads, ahead, overtaken)
 	}
 
 	if admission.Declined {
@@ -95,6 +100,30 @@ func (f *fetch) decideLocked(reads *readPlan, certainRows int, maxWait time.Dura
 	}
 	loads.admit(&f.req, f.sampleChain(reads, admission.Blocks), reads.ownBytes(admission.Blocks), now)
 	return admission
+}
+
+// wouldStarveLocked reports whether admitting the fetch's load could make one that it overtakes time out. Its own
+// forecast cannot show that: in a stream of ever more urgent hits, each would find no load ahead of it.
+//
+// It assumes the worst for each source, which is that the oldest overtaken load is read last.
+func (f *fetch) wouldStarveLocked(reads *readPlan, ahead bytesBySource, overtaken []*admittedLoad) bool {
+	now := time.Now()
+	for from, own := range reads.ownBytes(f.plannedRows) {
+		var behind int64
+		var waited time.Duration
+		for _, load := range overtaken {
+			if load.unread[from] > 0 {
+				behind += load.unread[from]
+				waited = max(waited, now.Sub(load.since))
+			}
+		}
+
+		delaysOthers := own > 0 && behind > 0
+		if delaysOthers && waited+f.waitLocked(reads, from, ahead[from]+own+behind) > maxOvertakenWait {
+			return true
+		}
+	}
+	return false
 }
 
 // ForecastPeerLoad predicts when this node's disks would have read blocks for a peer's load that is due at the given
@@ -116,7 +145,8 @@ func (h *Hierarchy) ForecastPeerLoad(
 
 	f.plannedRows = len(hashes)
 	reads := f.planReadsLocked(ctx)
-	_, wait := f.longestWaitLocked(reads, f.bytesAheadLocked(reads), f.plannedRows)
+	earlier, _ := f.ns.tenant.loads.around(&f.req, time.Now())
+	_, wait := f.longestWaitLocked(reads, f.bytesAheadLocked(reads, earlier), f.plannedRows)
 	f.expectLoadLocked(f.plannedRows, wait)
 	return wait, nil
 }
@@ -282,9 +312,9 @@ func (f *fetch) markShared(reads *readPlan, other *chainSample) {
 
 // bytesAheadLocked returns what the sources will read for the tenant before the fetch's load is complete, apart from
 // that load's own bytes. It marks the spans of reads that are among them.
-func (f *fetch) bytesAheadLocked(reads *readPlan) bytesBySource {
+func (f *fetch) bytesAheadLocked(reads *readPlan, earlier []*admittedLoad) bytesBySource {
 	ahead := bytesBySource{}
-	for _, load := range f.ns.tenant.loads.aheadOf(&f.req, time.Now()) {
+	for _, load := range earlier {
 		ahead.add(load.unread)
 		f.markShared(reads, &load.chain)
 	}
@@ -308,25 +338,26 @@ func (f *fetch) longestWaitLocked(
 	ahead bytesBySource,
 	rows int,
 ) (slowest readSource, longest time.Duration) {
-	now := time.Now()
 	for from, own := range reads.ownBytes(rows) {
-		bytes := ahead[from] + own
-
-		var wait time.Duration
-		if from == objectStore {
-			latency, transfer := f.h.cfg.Store.Estimate(len(reads.rows[from]), bytes)
-			wait = latency + transfer
-		} else if rate := f.ns.tenant.loads.estimateRate(from, now); rate > 0 {
-			wait = timeToRead(bytes, rate)
-		}
-
-		// The rate from a peer includes past waits for its disks, so adding the present one would count it twice.
-		wait = max(wait, reads.minWaits[from])
-		if wait > longest {
+		if wait := f.waitLocked(reads, from, ahead[from]+own); wait > longest {
 			slowest, longest = from, wait
 		}
 	}
 	return slowest, longest
+}
+
+// waitLocked returns how long one of the load's sources needs to deliver bytes to the tenant.
+func (f *fetch) waitLocked(reads *readPlan, from readSource, bytes int64) time.Duration {
+	var wait time.Duration
+	if from == objectStore {
+		latency, transfer := f.h.cfg.Store.Estimate(len(reads.rows[from]), bytes)
+		wait = latency + transfer
+	} else if rate := f.ns.tenant.loads.estimateRate(from, time.Now()); rate > 0 {
+		wait = timeToRead(bytes, rate)
+	}
+
+	// The rate from a peer includes past waits for its disks, so adding the present one would count it twice.
+	return max(wait, reads.minWaits[from])
 }
 
 func timeToRead(bytes int64, bytesPerSecond float64) time.Duration {

@@ -14,8 +14,8 @@ import (
 // Load identifies the reads of one hit. The zero value stands for a read that belongs to none.
 type Load struct {
 	ID uint64 // chosen by the client; unique within its tenant
-	// Due is the request's arrival plus the hit's own prefill time. It orders the loads of one tenant, and is not a
-	// deadline.
+	// Due is the request's arrival plus the hit's own prefill time, unless the engine's priorities move it. It orders
+	// the loads of one tenant, and is not a deadline.
 	Due time.Time
 }
 
@@ -47,8 +47,8 @@ type loadTable struct {
 // admittedLoad is a load whose bytes count towards the forecasts of those that are due later.
 type admittedLoad struct {
 	due      time.Time
-	engine   EngineID // the load is forgotten when this engine detaches
-	expires  time.Time
+	engine   EngineID  // the load is forgotten when this engine detaches
+	since    time.Time // of its first admission
 	activeAt time.Time // when it was last admitted, or seen with a reader
 	unread   bytesBySource
 	chain    chainSample // of its latest admission
@@ -106,10 +106,10 @@ func (t *loadTable) admit(req *FetchRequest, chain chainSample, bytes bytesBySou
 			return
 		}
 		t.admitted[id] = &admittedLoad{
-			due:     req.Load.Due,
-			engine:  req.Engine,
-			expires: now.Add(maxLoadLifetime),
-			unread:  bytesBySource{},
+			due:    req.Load.Due,
+			engine: req.Engine,
+			since:  now,
+			unread: bytesBySource{},
 		}
 	}
 
@@ -121,7 +121,7 @@ func (t *loadTable) admit(req *FetchRequest, chain chainSample, bytes bytesBySou
 // expire forgets the loads that no engine will end, and the rates of sources that are no longer read.
 func (t *loadTable) expire(now time.Time, isAttached func(EngineID) bool) {
 	for id, load := range t.admitted {
-		if now.After(load.expires) || !isAttached(load.engine) {
+		if now.Sub(load.since) > maxLoadLifetime || !isAttached(load.engine) {
 			delete(t.admitted, id)
 		}
 	}
@@ -154,20 +154,24 @@ func (t *loadTable) markActive(reader *fetch, now time.Time) {
 	}
 }
 
-// aheadOf returns the admitted loads that the load of req would wait for.
-func (t *loadTable) aheadOf(req *FetchRequest, now time.Time) (ahead []*admittedLoad) {
+// around returns the admitted loads that the load of req would wait for, and those that it would overtake.
+func (t *loadTable) around(req *FetchRequest, now time.Time) (ahead, overtaken []*admittedLoad) {
 	for f := range t.readers {
 		t.markActive(f, now)
 	}
 
 	for _, load := range t.admitted {
 		// A load that nothing reads for is waiting for room in its engine. It delays only that engine's later loads.
-		competes := load.engine == req.Engine || now.Sub(load.activeAt) <= maxLoadPause
-		if competes && !load.due.After(req.Load.Due) {
+		isActive := now.Sub(load.activeAt) <= maxLoadPause
+		isLater := load.due.After(req.Load.Due)
+		switch {
+		case !isLater && (isActive || load.engine == req.Engine):
 			ahead = append(ahead, load)
+		case isLater && isActive:
+			overtaken = append(overtaken, load)
 		}
 	}
-	return ahead
+	return ahead, overtaken
 }
 
 // belongsToLoad reports whether the fetch waits for the turn of a load.

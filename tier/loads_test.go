@@ -419,3 +419,54 @@ func TestDueTimesTakeNoBandwidthFromOtherTenants(t *testing.T) {
 		}
 	})
 }
+
+// One engine has a queue of almost four minutes. Another sends hits faster than the disk reads them, each more urgent
+// than the last, and due as early as an engine may make it.
+func TestUrgentHitsTimeOutNoAdmittedLoad(t *testing.T) {
+	const batchHits, urgentHits, hitTime, engineTimeout = 27, 45, 8 * time.Second, 8 * time.Minute
+	synctest.Test(t, func(t *testing.T) {
+		disk := limitReads(newFakeDisk(256*mib), hitBytes/8)
+		cfg := tier.Config{Disks: []tier.Disk{{BudgetBytes: 256 * mib, ReadDepth: 1}}}
+		batch := openCache(t, hitNamespace("a"), 256*mib, cfg, disk)
+		for id := 0; id <= batchHits+urgentHits; id++ {
+			batch.putAndDemote(promptHashes(id, hitBlocks))
+		}
+		batch.tickUntilEnd()
+		batch.load(0, tier.Load{}) // measures the disk
+		urgent := *batch
+		urgent.write.Engine = batch.AddEngine()
+
+		var loads sync.WaitGroup
+		admitAndLoad := func(engine *testCache, id int, load tier.Load) (isAdmitted bool) {
+			if engine.admit(id, load, engineTimeout/2).Declined {
+				return false
+			}
+			loads.Go(func() {
+				got, _ := engine.timedFetch(engineTimeout, tier.FetchRequest{Hashes: promptHashes(id, hitBlocks), Load: load})
+				if got.UsableBlocks != hitBlocks {
+					t.Errorf("admitted load %d got %d of %d blocks", id, got.UsableBlocks, hitBlocks)
+				}
+			})
+			return true
+		}
+
+		for id := 1; id <= batchHits; id++ {
+			if !admitAndLoad(batch, id, dueIn(id, hitTime+time.Duration(id))) {
+				t.Errorf("load %d of the batch was declined", id)
+			}
+		}
+
+		admitted, due := 0, time.Now()
+		for id := batchHits + 1; id <= batchHits+urgentHits; id++ {
+			time.Sleep(time.Second / 2)
+			due = due.Add(-time.Millisecond)
+			if admitAndLoad(&urgent, id, tier.Load{ID: uint64(id), Due: due}) {
+				admitted++
+			}
+		}
+		loads.Wait()
+		if admitted < 5 {
+			t.Errorf("%d urgent hits were admitted, although the batch leaves time for more", admitted)
+		}
+	})
+}

@@ -289,7 +289,7 @@ class LoadKey:
     """Identifies the reads of one hit, and their turn among the tenant's. All ranks use the same key."""
 
     id: int  # 64 random bits, not 0
-    due: float  # the request's arrival plus the hit's prefill time, in Unix seconds; the earliest is served first
+    due: float  # in Unix seconds, normally the request's arrival plus the hit's prefill time; the earliest goes first
 
     def to_proto(self) -> pages_pb2.Load:
         return pages_pb2.Load(id=self.id, due_unix_micros=int(self.due * 1e6))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+import random
 
 import pytest
 
-from kvtier import Tier
-from kvtier._integration.admission import LOAD_TIMEOUT, max_wait, new_load_key
+from kvtier import LoadKey, Tier
+from kvtier._integration.admission import LOAD_TIMEOUT, max_wait, new_load_key, prefill_work
 from kvtier._integration.fetch_queue import ORDERED_THREADS, UNORDERED_THREADS, FetchQueue, Place
 
 
@@ -17,6 +18,35 @@ from kvtier._integration.fetch_queue import ORDERED_THREADS, UNORDERED_THREADS, 
 )
 def test_max_wait(own: float, queued: float, loads: int, want: float) -> None:
     assert max_wait(own, queued, loads) == want
+
+
+@pytest.mark.parametrize(("replies", "want"), [(1, 20), (3, 40), (99, 40)])
+def test_prefill_costs_more_if_it_stalls_replies(replies: int, want: float) -> None:
+    assert max_wait(10, 0, 0, replies) == want
+
+
+def test_prefill_costs_more_at_long_contexts() -> None:
+    assert prefill_work(0, 100) == pytest.approx(100, rel=0.01)
+    assert prefill_work(0, 128 << 10) / (128 << 10) == pytest.approx(2.3, abs=0.1)
+    assert prefill_work(0, 1000) + prefill_work(1000, 90_000) == pytest.approx(prefill_work(0, 90_000))
+    assert prefill_work(100, 50) == 0
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_loads_are_due_in_the_order_of_their_ranks(seed: int) -> None:
+    rng = random.Random(seed)
+    loads: list[tuple[int, LoadKey]] = []
+    for arrival in range(30):
+        rank = rng.randrange(-3, 3)
+        loads.append((rank, new_load_key(arrival, rng.uniform(0, 20), rank, loads)))
+    ranks = [rank for rank, _ in sorted(loads, key=lambda load: load[1].due)]
+    assert ranks == sorted(ranks)
+
+
+def test_ranks_move_a_load_by_at_most_a_minute() -> None:
+    assert new_load_key(1000, 5, 0, [(1, LoadKey(1, 0))]).due == 940
+    assert new_load_key(1000, 5, 1, [(0, LoadKey(1, 2000))]).due == 1060
+    assert new_load_key(1000, 5, 1, [(1, LoadKey(1, 0)), (1, LoadKey(2, 2000))]).due == 1005
 
 
 def test_short_hits_overtake_a_long_one_for_a_limited_time() -> None:

@@ -16,6 +16,8 @@ _MAX_SLOWDOWN = 4  # of a sample against the average; a slower one probably incl
 class PrefillRate:
     """A moving average of the tokens that the engine prefills per second, for all requests together.
 
+    Tokens are counted as by `admission.prefill_work`, so the rate is that of short prompts whatever the traffic.
+
     The scheduler thread records samples, and any thread may read the rate.
     """
 
@@ -26,7 +28,7 @@ class PrefillRate:
         self._tokens = 0.0
         self._seconds = 0.0
 
-    def record(self, tokens: int, seconds: float) -> None:
+    def record(self, tokens: float, seconds: float) -> None:
         """Add prefilled tokens, and the time that the engine has spent on their steps."""
         decay = 1.0
         if self._measured:
@@ -53,6 +55,6 @@ class PrefillRate:
         """The tokens per second by which loads are ordered. Unlike a decision, that gains nothing from a low guess."""
         return self.tokens_per_second if self.is_known else _TYPICAL_RATE
 
-    def load_timeout(self, tokens: int) -> float:
+    def load_timeout(self, tokens: float) -> float:
         """Return the seconds after which computing the tokens would have been faster, for a wait without a forecast."""
         return min(max(tokens / self.tokens_per_second, _MIN_TIMEOUT), _MAX_TIMEOUT)

@@ -21,6 +21,7 @@ log = logging.getLogger("kvtier")
 
 IGNORED_FIELDS_HELP = "Request fields that were ignored or capped, because trust_requests is off."
 
+_TRUST_ADVICE = "turn it on only if you trust every client of this engine (see SECURITY.md)"
 _TTL_EFFECT = "applies only to sessions, and only up to session_ttl"
 
 
@@ -48,21 +49,23 @@ class RequestPolicy:
         self._count_ignored = count_ignored
         self._logged_fields: set[str] = set()
 
-    def ignore(self, field: str, effect: str = "is ignored") -> None:
+    def ignore(self, field: str, effect: str = "is ignored", advice: str = _TRUST_ADVICE) -> None:
         """Count a field that does not apply for lack of trust, and log its first occurrence.
 
         Args:
             field: The field's name. It must be a constant, and never text from the request.
             effect: What happens to the field instead.
+            advice: What the operator can do about it.
         """
         self._count_ignored()
         if field not in self._logged_fields:
             self._logged_fields.add(field)
             log.warning(
-                "request field %s %s, because the setting trust_requests is off; turn it on only if you trust every "
-                "client of this engine (see SECURITY.md); further cases are counted in kvtier_ignored_fields_total",
+                "request field %s %s, because the setting trust_requests is off; %s; further cases are counted in "
+                "kvtier_ignored_fields_total",
                 field,
                 effect,
+                advice,
             )
 
     def session_params(self, fields: Any, default_session: str = "") -> SessionParams | None:
