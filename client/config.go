@@ -64,7 +64,6 @@ type Config struct {
 
 	// PrefillRate is the engine's prefill speed in tokens per second, or 0 if unknown. The node
 	// uses it to compare the cost of migrating a session with recomputing it.
-	// Fetches also skip blocks that are faster to recompute than to load, unless they set ForceLoad.
 	PrefillRate float64
 
 	// CallTimeout limits calls whose context has no deadline, on top of any timeout in the request.
@@ -156,13 +155,4 @@ func (c *Config) validate() error {
 		addError("timeouts must not be negative")
 	}
 	return errors.Join(errs...)
-}
-
-// fetchPrefillRate returns the prefill rate to send with a fetch. The node skips blocks that would
-// load more slowly than that rate, so 0 makes it load all of them.
-func (c *Config) fetchPrefillRate(forceLoad bool) float64 {
-	if forceLoad {
-		return 0
-	}
-	return c.PrefillRate
 }

@@ -38,9 +38,8 @@ type FetchRequest struct {
 	Parts      paging.PartSet     // empty means all parts of the layout
 	Mode       Mode
 	TargetTier Tier          // tier to load into: TierRAM (the default) or TierHBM
-	Timeout    time.Duration // time allowed for loading; 0 returns only resident pages
+	Timeout    time.Duration // the fetch returns what has arrived by then; 0 returns only resident pages
 	TTL        time.Duration // lease duration; 0 uses the node's default
-	ForceLoad  bool          // load even if recomputing at Config.PrefillRate would be faster
 }
 
 // Lookup returns the usable prefix of a chain and the tier of each block. An empty parts set means

@@ -34,7 +34,6 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes 
 		Timeout:     conn.EncodeDuration(timeout),
 		LeaseTtl:    conn.EncodeDuration(r.TTL),
 	}
-	req.PrefillTokensPerSecond = t.client.cfg.fetchPrefillRate(r.ForceLoad)
 
 	// A revocation can overtake the response. Read the revocation count before sending, so that
 	// leaseTable.register can tell whether one for this lease may have been lost.

@@ -175,7 +175,6 @@ func (t *streamTransport) loadTimeout(r *FetchRequest) time.Duration {
 // readPages runs the ReadPages call for the blocks that receiver expects.
 func (t *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiver *pagestream.Receiver) error {
 	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: receiver.Parts.Words(), Mode: r.Mode.encode()}
-	req.PrefillTokensPerSecond = t.client.cfg.fetchPrefillRate(r.ForceLoad)
 	req.Timeout = conn.EncodeDuration(t.loadTimeout(r))
 	var err error
 	if req.BlockHashes, err = packHashes(r.Hashes[:receiver.Blocks]); err != nil {

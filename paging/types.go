@@ -47,7 +47,7 @@ const (
 	ReasonCancelled              // the caller cancelled the request
 	ReasonAttachmentEnded        // the caller's attachment ended
 	ReasonUnreachable            // only unreachable peers have the block
-	ReasonTooSlow                // loading would miss the deadline, or take longer than computing the block
+	ReasonTooSlow                // its disk or device hangs, or is excluded for being slow
 
 	// NumReasons is the length of an array indexed by Reason.
 	NumReasons = iota

@@ -61,7 +61,7 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"FollowsARecovery":          testStoreFollowsARecovery,
 	"IsNotStolenByARecovery":    testStoreIsNotStolenByARecovery,
 	"StopsAnOldWriter":          testStoreStopsAnOldWriter,
-	"YieldsToRecomputing":       testStoreYieldsToRecomputing,
+	"OutlastsAFetch":            testStoreOutlastsAFetch,
 	"ReplacesADeadPeer":         testStoreReplacesADeadPeer,
 	"HangsWithoutHarm":          testStoreHangsWithoutHarm,
 	"TakesWhatADrainCannotCopy": testStoreTakesWhatADrainCannotCopy,
@@ -1057,25 +1057,21 @@ func testStoreHangsWithoutHarm(t *testing.T, s *testStore) {
 	n.stop(t)
 }
 
-func testStoreYieldsToRecomputing(t *testing.T, s *testStore) {
+// A silent store costs a fetch its timeout, and is used again once it answers.
+func testStoreOutlastsAFetch(t *testing.T, s *testStore) {
 	hashes := blockHashes(0, 16)
 	n := s.start(t, nil)
 	n.store(t, n.register(t, "m", 4096), hashes)
 	n.stop(t)
 
 	n = s.start(t, func(cfg *config.Config) { cfg.ObjectStoreEpoch, cfg.PeerTimeout = 2, time.Minute })
-	n.c = n.client(t, client.Config{Engine: "test", PrefillRate: 1000})
 	ns := n.register(t, "m", 4096)
 	s.readsHang.Store(true)
-	l := must(n.c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 20 * time.Second}))
-	if l.Rows != 0 || l.Misses[0].Reason != paging.ReasonTooSlow {
-		t.Fatalf("%d hits and the misses %v, want too_slow", l.Rows, l.Misses)
+	l := must(n.c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: time.Second}))
+	if l.Rows != 0 || l.Misses[0].Reason != paging.ReasonTimeout {
+		t.Fatalf("%d hits and the misses %v, want a timeout", l.Rows, l.Misses)
 	}
 
-	testutil.Eventually(t, "a fetch misses without a request", func() bool {
-		before := s.packReads.Load()
-		return fetchPrefix(t, n.c, ns, hashes, twoParts) == 0 && s.packReads.Load() == before
-	})
 	s.readsHang.Store(false)
 	testutil.Eventually(t, "the store is used again", func() bool {
 		return fetchPrefix(t, n.c, ns, hashes, twoParts) == len(hashes)

@@ -9,15 +9,13 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/internal/container"
-	"github.com/kvtier/kvtier/tier/speed"
 	"github.com/kvtier/kvtier/tier/waittime"
 )
 
 // This file implements the scheduler's fair queueing. A transfer moves one page. A flow is the
 // transfers of one request, and a lane is the queue in front of one disk, device bus or network.
 // Each lane gives the tenants equal bytes, and serves a tenant's flows in round-robin order, one batch
-// at a time. The flows of loads pass their turns to the tenant's earliest load. A lane measures its own
-// throughput so that a fetch can predict when its pages will arrive.
+// at a time. The flows of loads pass their turns to the tenant's earliest load.
 
 // Flow priorities. Prefetches use 0 to MaxPriority.
 const (
@@ -49,9 +47,6 @@ type flow struct {
 	// progress fires when a transfer fails, or when at most wakeAt pages are pending.
 	progress broadcast
 	wakeAt   int
-
-	// Peers differ in speed, so each flow measures the ones that it reads from.
-	peerMeter rateMeter
 
 	keepCorrupt    bool // do not discard a stored page whose read fails
 	discardedPages int  // stored pages discarded after a failed read
@@ -153,9 +148,8 @@ type lane struct {
 	queuedPages    int64
 	running        int // weight of the batches
 	hung           int // weight of the running batches that no longer count against depth
-	runningBytes   int64
 	startedBatches int
-	meter          rateMeter
+	saturation     saturation
 
 	shares map[*tenant]*laneShare
 	clock  int64 // the highest position at which a batch has started; see laneShare
@@ -289,7 +283,6 @@ func (l *lane) nextBatch() *transferBatch {
 		q.share.position = l.clock + batch.bytes
 		l.queuedPages -= int64(len(batch.transfers))
 		l.running += l.weightOf(batch)
-		l.runningBytes += batch.bytes
 		q.running++
 		q.runningPages += len(batch.transfers)
 		q.runningBytes += batch.bytes
@@ -373,119 +366,37 @@ func (l *lane) nextQueue() int {
 // finishBatch records the end of a batch that nextBatch returned.
 func (l *lane) finishBatch(batch *transferBatch) {
 	l.running -= l.weightOf(batch)
-	l.runningBytes -= batch.bytes
 	batch.queue.running--
 	batch.queue.runningPages -= len(batch.transfers)
 	batch.queue.runningBytes -= batch.bytes
 }
 
-// laneForecast predicts how long a lane needs for the transfers of one flow.
-type laneForecast struct {
-	rate         float64 // bytes per second; 0 if unknown
-	runningBytes int64   // bytes that other flows have running
-
-	// The tenant's other flows take turns with this one, and other tenants take turns with all of them.
-	flows, tenants competitors
+// saturation detects that a lane has had more work than it can do, for longer than one stall would explain.
+type saturation struct {
+	busy    time.Duration // covered by the batches that showed saturation
+	batches int
+	lastEnd time.Time // of the latest of those
 }
 
-// competitors describes the flows or tenants that take turns with another.
-type competitors struct{ count, queuedBytes int64 }
-
-// bytesDuring returns what the competitors transfer while the other one transfers the given bytes.
-// Each transfers the same amount, unless it finishes earlier.
-func (c competitors) bytesDuring(bytes int64) int64 { return min(bytes*c.count, c.queuedBytes) }
-
-// forecast returns the lane's current speed and the work that competes with f.
-func (l *lane) forecast(f *flow, now time.Time) laneForecast {
-	fc := laneForecast{rate: l.meter.rate(now), runningBytes: l.runningBytes - f.queueOn(l).runningBytes}
-	tenants := map[*tenant]bool{}
-	for _, q := range l.waiting {
-		switch other := q.flow; {
-		case other == f:
-		case other.tenant == f.tenant && other.priority >= f.priority:
-			fc.flows.queuedBytes += q.queuedBytes
-			fc.flows.count++
-		case other.tenant != f.tenant && other.class() >= f.class():
-			fc.tenants.queuedBytes += q.queuedBytes
-			tenants[other.tenant] = true
-		}
+// record adds a successful batch. hasBacklog is true if more work was waiting when it ended.
+func (s *saturation) record(start, end time.Time, bytes int64, hasBacklog bool) {
+	if end.Sub(s.lastEnd) > rateLifetime {
+		*s = saturation{}
 	}
-	fc.tenants.count = int64(len(tenants))
-	return fc
-}
 
-// seconds returns how long the flow needs for the given bytes.
-func (fc laneForecast) seconds(bytes int64) float64 {
-	if fc.rate == 0 {
-		return 0
-	}
-	bytes += fc.flows.bytesDuring(bytes)
-	bytes += fc.tenants.bytesDuring(bytes)
-	return float64(fc.runningBytes+bytes) / fc.rate
-}
-
-// rateMeter measures the throughput of a saturated resource. While a resource is not saturated, its
-// throughput only reflects demand. The rate is then reported as unknown, and loads are assumed to
-// be fast enough.
-type rateMeter struct {
-	estimate speed.Rate
-	busy     time.Duration // of the samples
-	samples  int
-	testedAt time.Time // the latest sample, or the start of a confirmation
-	recovery speed.Recovery
-}
-
-const (
-	// A rate needs this much evidence, so that one stall is not mistaken for a slow disk.
-	minRateTime    = 250 * time.Millisecond
-	minRateSamples = 4
-
-	// rateLifetime is how long a rate stays valid without new samples.
-	rateLifetime = 5 * time.Second
-
-	// A read this large and this slow indicates saturation even if nothing is queued behind it.
-	slowReadBytes = 128 << 10
-	slowReadTime  = 10 * time.Millisecond
-)
-
-// record adds a successful transfer. hasBacklog is true if more work was waiting when it ended.
-func (m *rateMeter) record(start, end time.Time, bytes int64, hasBacklog bool) {
-	// Discard the old measurement if it is stale, or if the resource has recovered.
 	elapsed := end.Sub(start)
-	if m.hasRecovered(end, elapsed, bytes) || end.Sub(m.testedAt) > rateLifetime {
-		*m = rateMeter{}
-	}
-
-	// A fast transfer with nothing queued behind it shows that the resource is not saturated, so the
-	// evidence for a new rate starts again.
-	if isSaturated := hasBacklog || (bytes >= slowReadBytes && elapsed >= slowReadTime); isSaturated {
-		m.busy += m.estimate.Record(start, end, float64(bytes))
-		m.samples++
-		m.testedAt = end
-	} else if m.rate(end) == 0 {
-		*m = rateMeter{}
+	isSlow := bytes >= slowReadBytes && elapsed >= slowReadTime
+	switch {
+	case hasBacklog || isSlow:
+		s.busy += max(0, min(elapsed, end.Sub(s.lastEnd))) // batches overlap
+		s.batches++
+		s.lastEnd = end
+	case !s.isEstablished(end):
+		*s = saturation{} // the lane keeps up, so the evidence starts again
 	}
 }
 
-// hasRecovered counts a transfer for or against the estimate, and reports whether that is now disproved.
-func (m *rateMeter) hasRecovered(now time.Time, took time.Duration, bytes int64) bool {
-	if m.rate(now) == 0 {
-		m.recovery = speed.Recovery{}
-		return false
-	}
-
-	wasConfirming := m.recovery.BytesToConfirm > 0
-	isDisproved := m.recovery.Disproves(&m.estimate, took, bytes)
-	if !wasConfirming && m.recovery.BytesToConfirm > 0 {
-		m.testedAt = now
-	}
-	return isDisproved
-}
-
-// rate returns the throughput in bytes per second, or 0 if it is unknown.
-func (m *rateMeter) rate(now time.Time) float64 {
-	if m.busy < minRateTime || m.samples < minRateSamples || now.Sub(m.testedAt) > rateLifetime {
-		return 0
-	}
-	return m.estimate.BytesPerSecond()
+// isEstablished reports whether there is enough recent evidence that the lane is saturated.
+func (s *saturation) isEstablished(now time.Time) bool {
+	return s.busy >= minRateTime && s.batches >= minRateSamples && now.Sub(s.lastEnd) <= rateLifetime
 }

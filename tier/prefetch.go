@@ -101,7 +101,6 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	handle := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
 	f.ns.tenant.loads.addReader(f, cancel)
 	load := newLoader(ctx, f)
-	load.cutoff = cutoff{} // load even the blocks that are predicted to arrive late
 	if req.MaxLoadingBytes > 0 {
 		// Subtract one, because the loader stops only above its limit.
 		load.maxInFlightBytes = min(load.maxInFlightBytes, req.MaxLoadingBytes-1)

@@ -28,6 +28,17 @@ func (b bytesBySource) add(more bytesBySource) {
 }
 
 const (
+	// A rate needs this much evidence, so that one stall is not mistaken for a slow source.
+	minRateTime    = 250 * time.Millisecond
+	minRateSamples = 4
+
+	// rateLifetime is how long a read says something about the present state of its source.
+	rateLifetime = 5 * time.Second
+
+	// A read this large and this slow indicates saturation even if nothing is queued behind it.
+	slowReadBytes = 128 << 10
+	slowReadTime  = 10 * time.Millisecond
+
 	// readRateWindow is the waiting time over which a readRate is averaged. Idle time ages the samples too,
 	// more slowly, or light traffic would keep one stall in the average for many minutes.
 	readRateWindow     = 3 * time.Second
@@ -49,7 +60,7 @@ const (
 )
 
 // readRate measures the total throughput that one tenant's engines get from one source while they wait for it.
-// Unlike a lane's rateMeter, it reflects what other tenants and peers take. Guarded by the indexLock.
+// It therefore reflects what other tenants and peers take. Guarded by the indexLock.
 type readRate struct {
 	bytes, seconds float64 // both decay; see readRateWindow
 	samples        int
@@ -253,7 +264,6 @@ func (h *Hierarchy) loadUncountedLocked(ctx context.Context, req FetchRequest, t
 	f.pinRowsLocked()
 	defer f.releaseLocked()
 	l := newLoader(ctx, f)
-	l.cutoff = cutoff{}
 	l.onReady = f.notePrefetchedLocked
 	l.runLocked()
 

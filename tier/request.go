@@ -34,8 +34,7 @@ type FetchRequest struct {
 	NoWait       bool        // if anything needs loading, return nil without side effects
 	Engine       EngineID    // the reader, if it is an attached engine
 
-	// Load, if set, makes the fetch wait for that load's turn. Only a PrefillRate then shortens it before its
-	// deadline.
+	// Load, if set, makes the fetch wait for that load's turn.
 	Load Load
 
 	// Positions gives each block's chain position in ModeSet. If nil, blocks are consecutive from
@@ -44,7 +43,7 @@ type FetchRequest struct {
 	// Parents gives each block's parent, or a zero hash. If nil, it is the block of the previous row.
 	Parents []paging.BlockHash
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
-	// It has a lower priority than engines' loads, and is never shortened for being slow.
+	// It has a lower priority than engines' loads.
 	Migration bool
 	// Handover protects the blocks for an engine that is about to read them; see handover.go.
 	Handover bool
@@ -60,9 +59,6 @@ type FetchRequest struct {
 	// IsTransfer says that a prefill engine has handed the prompt over to the caller, so reading it saves no prefill.
 	// It affects only the counters. SkipHitStats would also hide the request from the eviction policies.
 	IsTransfer bool
-	// PrefillRate is how fast the caller can compute the blocks instead, in tokens per second. Blocks
-	// that would load more slowly miss with paging.ReasonTooSlow. 0 disables this.
-	PrefillRate float64
 	// HasSlidingWindows says that the layout's trailing parts are sliding windows, not recurrent states. The
 	// node remembers it from a lookup, and then keeps the pages that an audit needs even if the windows are short.
 	HasSlidingWindows bool

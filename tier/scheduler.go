@@ -61,15 +61,14 @@ type transfer struct {
 	slot   storage.Ref
 	buffer *bufferRead
 
-	bytes       int64
-	source      storage.Ref // the page's ref in from
-	lane        *lane
-	state       transferState
-	onlyInStore bool // its time says nothing about the peers
-	fromStore   bool // the object store has delivered it
-	waiters     []waiter
-	first       [1]waiter // backs waiters, since most transfers have only one
-	next        *transfer // in scheduler.arriving
+	bytes     int64
+	source    storage.Ref // the page's ref in from
+	lane      *lane
+	state     transferState
+	fromStore bool // the object store has delivered it
+	waiters   []waiter
+	first     [1]waiter // backs waiters, since most transfers have only one
+	next      *transfer // in scheduler.arriving
 
 	// For a read from a peer, once it is running; see DueTime.
 	due              *DueTime
@@ -392,9 +391,6 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 
 		start := time.Now()
 		arrivals := arrivalBuffer{mu: s.mu, finishLocked: func(a arrival) {
-			if t := batch.transfers[a.index]; a.err == nil && !t.onlyInStore {
-				f.peerMeter.record(start, a.at, t.bytes, true /* hasBacklog */)
-			}
 			if t := batch.transfers[a.index]; a.err == nil {
 				from := readSource{peer: pages[a.index].From}
 				read := completedRead{queued: start, end: a.at, bytes: t.bytes, requestedBytes: batch.bytes}
@@ -473,7 +469,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 		if hung {
 			l.hung -= l.weightOf(batch)
 		} else if errors.Join(errs...) == nil {
-			l.meter.record(start, time.Now(), batch.bytes, l.hasBacklog())
+			l.saturation.record(start, end, batch.bytes, l.hasBacklog())
 			batch.countDiskRead(end)
 		}
 
@@ -509,7 +505,7 @@ func (b *transferBatch) countDiskRead(end time.Time) {
 	}
 
 	// A load that saturates a disk is no fault of this node, even if all of the queue is for one peer.
-	if !q.flow.load.Due.IsZero() && q.lane.meter.rate(end) > 0 {
+	if !q.flow.load.Due.IsZero() && q.lane.saturation.isEstablished(end) {
 		q.flow.wasContended.Store(true)
 	}
 }

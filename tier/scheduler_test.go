@@ -2,6 +2,7 @@ package tier_test
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -27,22 +28,6 @@ func (cache *testCache) timedFetch(timeout time.Duration, req tier.FetchRequest)
 	pinned := cache.fetch(ctx, req)
 	pinned.Release()
 	return pinned, time.Since(start)
-}
-
-// awaitPrefetch runs a prefetch to its end and returns the number of resident blocks.
-func (cache *testCache) awaitPrefetch(req tier.PrefetchRequest) (rows int) {
-	cache.t.Helper()
-	req.Namespace, req.Deadline = cache.nsID, time.Now().Add(time.Hour)
-	p, err := cache.Prefetch(req)
-	for done := false; err == nil && !done; {
-		var ready []int
-		ready, done, _, err = p.Next(cache.t.Context())
-		rows += len(ready)
-	}
-	if err != nil {
-		cache.t.Fatal(err)
-	}
-	return rows
 }
 
 // A short fetch is not queued behind all the reads of a long one.
@@ -83,61 +68,19 @@ func openWithSlowDisk(t *testing.T, prompts int) (*testCache, *tiertest.Faulty) 
 	return cache, disk
 }
 
-// A fetch that cannot load everything before its deadline returns early with the blocks that it can
-// load, and reports the rest as too slow.
-func TestFetchLoadsWhatFitsItsDeadline(t *testing.T) {
+// A fetch that cannot load everything uses all of its time, and returns the leading blocks that have arrived.
+func TestFetchReturnsWhatHasArrivedByItsDeadline(t *testing.T) {
 	for _, mode := range []tier.Mode{tier.ModePrefix, tier.ModeSet} {
 		synctest.Test(t, func(t *testing.T) {
 			cache, _ := openWithSlowDisk(t, 1)
 			got, took := cache.timedFetch(2*time.Second, tier.FetchRequest{Hashes: promptHashes(0, 64), Mode: mode})
-			restTooSlow := len(got.Misses) == 1 && got.Misses[0].Reason == paging.ReasonTooSlow
-			if got.UsableBlocks < 16 || took >= 2*time.Second || !restTooSlow {
-				t.Errorf("mode %d: got %d blocks in %v and misses %v, want at least 16 within 2s and ReasonTooSlow",
+			rest := paging.MissRange{Block: got.UsableBlocks, Count: 64 - got.UsableBlocks, Reason: paging.ReasonTimeout}
+			if got.UsableBlocks < 24 || took != 2*time.Second || !slices.Equal(got.Misses, []paging.MissRange{rest}) {
+				t.Errorf("mode %d: got %d blocks in %v and misses %v, want at least 24 in 2s and a timeout for the rest",
 					mode, got.UsableBlocks, took, got.Misses)
 			}
 		})
 	}
-}
-
-// A fetch does not load blocks that the engine could compute faster than the disk can read them.
-func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cache, disk := openWithSlowDisk(t, 4)
-		fetch := func(prompt int, req tier.FetchRequest) (*tier.PinnedPages, time.Duration) {
-			req.Hashes = promptHashes(prompt, 64)
-			return cache.timedFetch(time.Minute, req)
-		}
-
-		// An engine that prefills faster than the disk reads gets only the ten blocks in RAM. Slow
-		// engines, migrations and prefetches read everything.
-		cache.fetchPrefixLen(promptHashes(0, 10))
-		got, took := fetch(0, tier.FetchRequest{PrefillRate: 10000})
-		if got.UsableBlocks != 10 || took != 0 ||
-			got.Misses[0] != (paging.MissRange{Block: 10, Count: 54, Reason: paging.ReasonTooSlow}) {
-			t.Errorf("fast engine: got %d blocks in %v and misses %v, want 10 at once and ReasonTooSlow",
-				got.UsableBlocks, took, got.Misses)
-		}
-		if got, _ := fetch(1, tier.FetchRequest{PrefillRate: 10}); got.UsableBlocks != 64 {
-			t.Errorf("slow engine: got %d blocks, want 64", got.UsableBlocks)
-		}
-		if got, _ := fetch(2, tier.FetchRequest{PrefillRate: 10000, Migration: true}); got.UsableBlocks != 64 {
-			t.Errorf("migration: got %d blocks, want 64", got.UsableBlocks)
-		}
-		if got := cache.awaitPrefetch(tier.PrefetchRequest{Hashes: promptHashes(3, 64)}); got != 64 {
-			t.Errorf("prefetch: got %d blocks, want 64", got)
-		}
-
-		// Make the disk fast. Two fetches still skip it, but one probes it and the other confirms the
-		// result, so the next fetch sees the new speed.
-		limitReads(disk, 1000*mib)
-		for range 2 {
-			fetch(0, tier.FetchRequest{PrefillRate: 10000})
-			time.Sleep(time.Millisecond)
-		}
-		if got, _ := fetch(0, tier.FetchRequest{PrefillRate: 10000}); got.UsableBlocks != 64 {
-			t.Errorf("after recovery: got %d blocks, want 64; misses %v", got.UsableBlocks, got.Misses)
-		}
-	})
 }
 
 // A throttled disk serves a burst at full speed after every pause. It must still be known as slow.
@@ -157,9 +100,9 @@ func TestBurstDoesNotHideASlowDisk(t *testing.T) {
 		for round := range rounds {
 			time.Sleep(3 * time.Second)
 			burstPages.Store(2)
-			req := tier.FetchRequest{Hashes: promptHashes(round, 64), PrefillRate: 10000}
-			if got, took := cache.timedFetch(time.Minute, req); took > 0 {
-				t.Errorf("round %d waited %v for %d blocks", round, took, got.UsableBlocks)
+			req := tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(round, 64), Load: dueIn(1+round, 0)}
+			if admission, err := cache.AdmitLoad(t.Context(), req, time.Second); err != nil || !admission.Declined {
+				t.Errorf("round %d: got %+v and the error %v, want the load declined", round, admission, err)
 			}
 		}
 	})

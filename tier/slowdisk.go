@@ -84,7 +84,7 @@ func (h *Hierarchy) reportExclusionLocked(d *disk) {
 		h.cfg.Logger.Warn("disk is excluded", "disk", d.Name, "reason", d.speed.Problem())
 	} else {
 		h.cfg.Logger.Info("disk is in use again", "disk", d.Name)
-		h.scheduler.disks[d.num].meter = rateMeter{}
+		h.scheduler.disks[d.num].saturation = saturation{}
 		c.dirty.changed.notify()
 	}
 

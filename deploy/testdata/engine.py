@@ -58,7 +58,7 @@ def page_of(block_hash: bytes) -> np.ndarray:
 def read(prompt: bytes) -> int:
     """Verify the cached prefix, and return its length. A token is a byte."""
     hashes = hash_tokens(list(prompt), BLOCK_TOKENS)
-    with client.fetch(namespace, hashes, timeout=TIMEOUT / 2, force_load=True) as lease:
+    with client.fetch(namespace, hashes, timeout=TIMEOUT / 2) as lease:
         cached = lease.usable_blocks
         for row in range(cached):
             assert np.array_equal(lease.page(row), page_of(hashes[row])), f"block {row} is wrong"

@@ -158,7 +158,7 @@ func (b *busyCluster) write(ctx context.Context, node int, hashes []paging.Block
 // readPrefix returns how many blocks of a prompt hit. A wrong page fails the test.
 func (b *busyCluster) readPrefix(ctx context.Context, node int, hashes []paging.BlockHash) (int, error) {
 	lease, err := b.engines[node].Fetch(ctx,
-		client.FetchRequest{Namespace: b.ns, Hashes: hashes, Timeout: workload.FetchTimeout, ForceLoad: true})
+		client.FetchRequest{Namespace: b.ns, Hashes: hashes, Timeout: workload.FetchTimeout})
 	if err != nil {
 		return 0, err
 	}

@@ -79,7 +79,7 @@ func (e *steadyEngine) read(ns paging.NamespaceID, hashes []paging.BlockHash) ma
 	hits := map[client.Tier]int{}
 	for batch := range slices.Chunk(hashes, 256) {
 		lease, err := e.client.Fetch(e.t.Context(), client.FetchRequest{
-			Namespace: ns, Hashes: batch, Mode: client.ModeSet, Timeout: workload.FetchTimeout, ForceLoad: true,
+			Namespace: ns, Hashes: batch, Mode: client.ModeSet, Timeout: workload.FetchTimeout,
 		})
 		if err != nil {
 			continue

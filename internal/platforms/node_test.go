@@ -104,7 +104,7 @@ func (n *node) has(t *testing.T, block int, target client.Tier) bool {
 	id := n.pageID(block)
 	lease, err := n.client.Fetch(t.Context(), client.FetchRequest{
 		Namespace: n.namespace, Hashes: []paging.BlockHash{id.Hash},
-		TargetTier: target, Timeout: workload.FetchTimeout, ForceLoad: true,
+		TargetTier: target, Timeout: workload.FetchTimeout,
 	})
 	check(t, err)
 	defer lease.ReleaseAsync()

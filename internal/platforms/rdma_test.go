@@ -87,7 +87,7 @@ func (n *node) fetchAll(t *testing.T, during func()) (hits int, byRDMA int64) {
 	go func() {
 		var err error
 		lease, err = n.client.Fetch(t.Context(), client.FetchRequest{
-			Namespace: n.namespace, Hashes: n.hashes(), Timeout: time.Minute, ForceLoad: true,
+			Namespace: n.namespace, Hashes: n.hashes(), Timeout: time.Minute,
 		})
 		fetched <- err
 	}()

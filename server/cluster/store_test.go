@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -79,6 +80,8 @@ func (s *fakeStore) Read(
 
 const storePromptBlocks = 256
 
+var latestLoadID atomic.Uint64
+
 // withStore runs a test in which a peer has the first prompt, and the store has every block.
 func withStore(t *testing.T, test func(t *testing.T, s *fakeStore, reader, peer *testNode, onPeer []paging.BlockHash)) {
 	t.Helper()
@@ -96,12 +99,17 @@ func withStore(t *testing.T, test func(t *testing.T, s *fakeStore, reader, peer 
 	)
 }
 
-// fetchAgainst fetches for an engine that would compute storePromptBlocks in the given time, if that is not
-// 0. It drops the local copy again.
+// fetchAgainst fetches for an engine that would compute the blocks in the given time. If that is not 0, it fetches
+// only what the node admits. It drops the local copy again.
 func (node *testNode) fetchAgainst(hashes []paging.BlockHash, compute, timeout time.Duration) fetchResult {
 	req := tier.FetchRequest{Namespace: node.tc.NamespaceID, Hashes: hashes}
 	if compute > 0 {
-		req.PrefillRate = storePromptBlocks * float64(node.tc.Namespace.Layout.BlockTokens) / compute.Seconds()
+		req.Load = tier.Load{ID: latestLoadID.Add(1), Due: time.Now().Add(compute)}
+		defer node.Tiers.EndLoad(node.tc.Namespace.Tenant, req.Load.ID)
+		req.Hashes = hashes[:node.admit(req, compute).Blocks]
+		if len(req.Hashes) == 0 {
+			return fetchResult{}
+		}
 	}
 	got, _ := node.fetch(req, timeout)
 	time.Sleep(time.Millisecond) // lets cancelled reads end
@@ -125,23 +133,21 @@ func TestSlowStoreIsNoWorseThanRecomputing(t *testing.T) {
 				expect := func(what string, hashes []paging.BlockHash, compute time.Duration, want int) {
 					t.Helper()
 					got := reader.fetchAgainst(hashes, compute, timeout)
-					if got.usable != want || (want < len(hashes) && got.misses[0].Reason != paging.ReasonTooSlow) {
+					if got.usable != want {
 						t.Fatalf("%s: %d hits and the misses %v, want %d hits", what, got.usable, got.misses, want)
 					}
 				}
 				expect("a fast store", stored, compute, len(stored))
 
-				// The first fetch finds out.
+				// The first load finds out. It has been admitted, so it is finished.
 				s.set(fault)
-				if got := reader.fetchAgainst(stored, compute, timeout); got.usable > len(stored)/4 {
-					t.Fatalf("the engine waited for %d blocks", got.usable)
-				}
+				expect("a store that has become slow", stored, compute, len(stored))
 
 				// The next ones leave the store alone, although a peer is fast in between.
 				s.set(fault)
 				for range 10 {
 					expect("a slow store", stored, compute, 0)
-					expect("a peer before the store", slices.Concat(onPeer, stored), compute, len(onPeer))
+					expect("a peer beside the store", onPeer, compute, len(onPeer))
 				}
 				if requests := s.set(fault); requests > 1 {
 					t.Errorf("%d requests, want at most a probe", requests)
@@ -179,7 +185,7 @@ func TestFastStoreIsNotBlamedForOthers(t *testing.T) {
 		reader.tc.Net.LimitRate(peer.Index, 128<<10)
 		prompt := slices.Concat(onPeer[:16], chain(3, 0, 2*storePromptBlocks))
 		s.set(storeFault{latency: 150 * time.Millisecond, perPage: time.Millisecond})
-		if got := reader.fetchAgainst(prompt, time.Second, time.Minute); got.usable != len(prompt) {
+		if got := reader.fetchAgainst(prompt, 2*time.Second, time.Minute); got.usable != len(prompt) {
 			t.Errorf("%d of %d blocks hit: %v", got.usable, len(prompt), got.misses)
 		}
 	})

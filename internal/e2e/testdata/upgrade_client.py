@@ -52,7 +52,7 @@ def store(client: kvtier.Client, ns: kvtier.Namespace, block: bytes) -> None:
 
 
 def verify(client: kvtier.Client, ns: kvtier.Namespace, blocks: list[bytes]) -> None:
-    with client.fetch(ns, blocks, mode=kvtier.Mode.SET, timeout=5, force_load=True) as lease:
+    with client.fetch(ns, blocks, mode=kvtier.Mode.SET, timeout=5) as lease:
         pages = [None if page is None else page.tobytes() for page in lease.pages()]
     if missing := len(blocks) - sum(page is not None for page in pages):
         raise RoundError(f"{missing} of {len(blocks)} blocks are missing")

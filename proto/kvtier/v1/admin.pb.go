@@ -42,7 +42,7 @@ const (
 	Cause_CAUSE_NO_SPACE Cause = 4
 	// Stored blocks are not loaded in time.
 	Cause_CAUSE_FETCH_TIMEOUT Cause = 5
-	// Stored blocks would load too slowly.
+	// Stored blocks are on a disk or device that hangs, or is excluded for being slow.
 	Cause_CAUSE_TOO_SLOW Cause = 6
 	// Some ranks do not store their pages.
 	Cause_CAUSE_MISSING_PARTS Cause = 7

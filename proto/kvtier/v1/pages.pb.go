@@ -2317,23 +2317,21 @@ type FetchRequest struct {
 	Mode FetchMode `protobuf:"varint,6,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Target tier: RAM, or HBM if the attachment has the device pool. Unspecified: RAM.
 	WantedTier Tier `protobuf:"varint,7,opt,name=wanted_tier,json=wantedTier,proto3,enum=kvtier.v1.Tier" json:"wanted_tier,omitempty"`
-	// Time allowed for loading pages. 0: resident pages only.
+	// Time allowed for loading pages. The fetch returns what has arrived by then, and the rest misses with
+	// REASON_TIMEOUT. 0: resident pages only.
 	Timeout *durationpb.Duration `protobuf:"bytes,8,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// Time to live of the lease. 0: the node's default.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,9,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,11,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
-	// whatever can arrive in time.
-	PrefillTokensPerSecond float64 `protobuf:"fixed64,13,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
 	// Leave the call out of the hit rate, because it repeats another one for the same prompt.
 	Uncounted bool `protobuf:"varint,14,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
 	// The caller will release the lease and then ask for the rest, so the prefix may exceed RAM. The
 	// node loads a fraction of its RAM at a time, and reports misses only if it can return nothing
 	// within a timeout above 0. Needs mode PREFIX.
 	Windowed bool `protobuf:"varint,15,opt,name=windowed,proto3" json:"windowed,omitempty"`
-	// The load that the fetch belongs to. It then waits for that load's turn, and is not shortened
-	// before its timeout unless it has a prefill rate. Absent: it takes turns with the other reads.
+	// The load that the fetch belongs to. It then waits for that load's turn. Absent: it takes turns
+	// with the other reads.
 	Load *Load `protobuf:"bytes,16,opt,name=load,proto3" json:"load,omitempty"`
 	// A prefill engine has handed the prompt over, so its tokens count as transferred, and not as hits. Unlike
 	// uncounted, this has no effect on eviction.
@@ -2424,13 +2422,6 @@ func (x *FetchRequest) GetLeaseTtl() *durationpb.Duration {
 func (x *FetchRequest) GetFirstBlock() uint32 {
 	if x != nil {
 		return x.FirstBlock
-	}
-	return 0
-}
-
-func (x *FetchRequest) GetPrefillTokensPerSecond() float64 {
-	if x != nil {
-		return x.PrefillTokensPerSecond
 	}
 	return 0
 }
@@ -4473,13 +4464,10 @@ type ReadPagesRequest struct {
 	Mode FetchMode `protobuf:"varint,4,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,5,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
-	// whatever can arrive in time.
-	PrefillTokensPerSecond float64 `protobuf:"fixed64,7,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
 	// Leave the call out of the hit rate, because it repeats another one for the same prompt.
 	Uncounted bool `protobuf:"varint,8,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
 	// Time allowed for loading pages, without the time to send them. It is at most half of the time until the call's
-	// deadline, which is also what 0 selects.
+	// deadline, which is also what 0 selects. The call returns what has arrived by then.
 	Timeout *durationpb.Duration `protobuf:"bytes,9,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// As in FetchRequest.
 	Transfer      bool `protobuf:"varint,10,opt,name=transfer,proto3" json:"transfer,omitempty"`
@@ -4548,13 +4536,6 @@ func (x *ReadPagesRequest) GetMode() FetchMode {
 func (x *ReadPagesRequest) GetFirstBlock() uint32 {
 	if x != nil {
 		return x.FirstBlock
-	}
-	return 0
-}
-
-func (x *ReadPagesRequest) GetPrefillTokensPerSecond() float64 {
-	if x != nil {
-		return x.PrefillTokensPerSecond
 	}
 	return 0
 }
@@ -5442,7 +5423,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12\x1d\n" +
 	"\n" +
 	"engine_hit\x18\x04 \x01(\bR\tengineHit\x12\x1c\n" +
-	"\texclusive\x18\x05 \x01(\bR\texclusive\"\x8e\x04\n" +
+	"\texclusive\x18\x05 \x01(\bR\texclusive\"\xd3\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5453,8 +5434,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\atimeout\x18\b \x01(\v2\x19.google.protobuf.DurationR\atimeout\x126\n" +
 	"\tlease_ttl\x18\t \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x1f\n" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
-	"firstBlock\x129\n" +
-	"\x19prefill_tokens_per_second\x18\r \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
+	"firstBlock\x12\x1c\n" +
 	"\tuncounted\x18\x0e \x01(\bR\tuncounted\x12\x1a\n" +
 	"\bwindowed\x18\x0f \x01(\bR\bwindowed\x12#\n" +
 	"\x04load\x18\x10 \x01(\v2\x0f.kvtier.v1.LoadR\x04load\x12\x1a\n" +
@@ -5612,15 +5592,14 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"*\n" +
 	"\fDropResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xe7\x02\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xac\x02\n" +
 	"\x10ReadPagesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
 	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12(\n" +
 	"\x04mode\x18\x04 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1f\n" +
 	"\vfirst_block\x18\x05 \x01(\rR\n" +
-	"firstBlock\x129\n" +
-	"\x19prefill_tokens_per_second\x18\a \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
+	"firstBlock\x12\x1c\n" +
 	"\tuncounted\x18\b \x01(\bR\tuncounted\x123\n" +
 	"\atimeout\x18\t \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x1a\n" +
 	"\btransfer\x18\n" +

@@ -117,7 +117,7 @@ const (
 	Reason_REASON_ATTACHMENT_ENDED Reason = 12
 	// Only unreachable nodes have the block.
 	Reason_REASON_UNREACHABLE Reason = 13
-	// Loading the block would miss the deadline, or take longer than computing it.
+	// The block's disk or device hangs, or is excluded for being slow.
 	Reason_REASON_TOO_SLOW Reason = 14
 )
 

@@ -68,7 +68,7 @@ var storedMissAdvice = []struct {
 	{kvtierv1.Cause_CAUSE_FETCH_TIMEOUT, []paging.Reason{paging.ReasonTimeout},
 		"were not loaded in time; raise the engine's fetch_timeout, or check the disks and the network"},
 	{kvtierv1.Cause_CAUSE_TOO_SLOW, []paging.Reason{paging.ReasonTooSlow},
-		"would load too slowly; raise the engine's fetch_timeout, check its prefill_rate, or add disks"},
+		"are on a disk or device that hangs or is far slower than the others; check or replace it"},
 	{kvtierv1.Cause_CAUSE_NO_SPACE, []paging.Reason{paging.ReasonNoSpace, paging.ReasonOverQuota},
 		"found no room in memory; raise the tenant's quota or the tier's size, or release leases and pins"},
 }

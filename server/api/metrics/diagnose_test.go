@@ -54,7 +54,7 @@ func TestDiagnose(t *testing.T) {
 		{"calls from ranks that do not count tokens", tier.Traffic{Reads: 999, Writes: 999}, "", ""},
 		{"short timeout", evidenceOfPrompts(20, 10, paging.ReasonTimeout), "fetch_timeout", "fetch_timeout"},
 		{"some timeouts", evidenceOfPrompts(1000, 70, paging.ReasonTimeout), "", ""},
-		{"slow disks", evidenceOfPrompts(20, 0, paging.ReasonTooSlow), "too_slow", "prefill_rate"},
+		{"slow disks", evidenceOfPrompts(20, 0, paging.ReasonTooSlow), "too_slow", "replace it"},
 		{"no room to load", evidenceOfPrompts(20, 0, paging.ReasonOverQuota), "no_space", "quota"},
 		{"a rank does not store", evidenceOfPrompts(20, 0, paging.ReasonPartMissing, lacksRank),
 			"missing_parts", "every rank"},

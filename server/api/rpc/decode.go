@@ -338,9 +338,6 @@ func (d *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) 
 	if r.Load, err = decodeLoad(m.GetLoad()); err != nil {
 		return err
 	}
-	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
-		return err
-	}
 	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return err
 	}

@@ -124,13 +124,8 @@ func (p *pagesService) resolveRead(
 	if err != nil {
 		return nil, err
 	}
-	rate, err := decodePrefillRate(m.GetPrefillTokensPerSecond())
-	if err != nil {
-		return nil, err
-	}
 
 	return &tier.FetchRequest{
-		PrefillRate:  rate,
 		SkipHitStats: m.GetUncounted(),
 		IsTransfer:   m.GetTransfer(),
 		Namespace:    c.namespace,

@@ -172,7 +172,6 @@ def fetch(
     mode: Mode,
     timeout: float,
     call_timeout: float | None,
-    prefill_rate: float,
     counted: bool,
     transfer: bool,
 ) -> Lease:
@@ -193,7 +192,7 @@ def fetch(
 
     try:
         if affordable_blocks:
-            _receive(conn, receiver, ns, hashes[:affordable_blocks], stream_timeout, prefill_rate, counted, transfer)
+            _receive(conn, receiver, ns, hashes[:affordable_blocks], stream_timeout, counted, transfer)
         received_bytes = sum(page.size for page in receiver.pages or () if page is not None)
         budget.release(acquired_bytes - received_bytes)
         acquired_bytes = received_bytes
@@ -220,7 +219,6 @@ def _receive(
     ns: Namespace,
     hashes: Sequence[bytes],
     stream_timeout: float,
-    prefill_rate: float,
     counted: bool,
     transfer: bool,
 ) -> None:
@@ -234,7 +232,6 @@ def _receive(
         parts=encode_parts(receiver.parts),
         mode=enum_value(receiver.mode),
         first_block=receiver.first,
-        prefill_tokens_per_second=prefill_rate,
         uncounted=not counted,
         transfer=transfer,
         timeout=to_duration(load_timeout),

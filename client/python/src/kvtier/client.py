@@ -171,7 +171,7 @@ class Client:
                 "cuda:3". By default, the node's devices are assigned to the ranks in order.
             cluster_tls: Credentials for other nodes of the cluster. Defaults to tls.
             prefill_rate: Engine prefill speed in tokens per second, or 0 if unknown. The node uses
-                it to weigh a transfer against recomputation.
+                it to compare migrating a session with recomputing it.
             instance: Registers the engine with the router API while this local client is attached.
 
         Raises:
@@ -727,7 +727,6 @@ class Client:
         target_tier: Tier = Tier.NONE,
         timeout: float = 0.0,
         ttl: float = 0.0,
-        force_load: bool = False,
         windowed: bool = False,
         counted: bool = True,
         transfer: bool = False,
@@ -735,6 +734,9 @@ class Client:
         load: LoadKey | None = None,
     ) -> Lease:
         """Load cached pages and lease them for reading.
+
+        A fetch returns what has arrived by its timeout, and the other blocks miss with `Reason.TIMEOUT`. To find out
+        beforehand whether a hit is worth waiting for, call `admit_load`.
 
         Args:
             ns: A registered namespace.
@@ -748,8 +750,6 @@ class Client:
                 a remote client it also covers the transfer, and 0 means as long as data keeps
                 arriving.
             ttl: Lease duration between renewals, or 0 for the node's default.
-            force_load: Load blocks even if the engine could recompute them faster, judging by the
-                client's prefill_rate. By default, such blocks miss with `Reason.TOO_SLOW`.
             windowed: The caller will release the lease and then fetch the rest, so the prefix may be
                 larger than the node's RAM. The node may return a part of it, and reports misses only
                 if it can return nothing within a timeout above 0. A remote client ignores this.
@@ -769,7 +769,6 @@ class Client:
         conn = self._connection()
         if not hashes:  # a prompt that is shorter than one block
             return Lease(parts=parts)
-        prefill_rate = 0.0 if force_load else self._prefill_rate
         if conn.streamed:
             if target_tier is Tier.HBM:
                 raise InvalidError(_REMOTE_POOL_ERROR)
@@ -783,7 +782,6 @@ class Client:
                 mode,
                 timeout,
                 call_timeout,
-                prefill_rate,
                 counted,
                 transfer,
             )
@@ -802,7 +800,6 @@ class Client:
             windowed=windowed,
             uncounted=not counted,
             transfer=transfer,
-            prefill_tokens_per_second=prefill_rate,
             first_block=first_block,
             load=load.to_proto() if load else None,
         )

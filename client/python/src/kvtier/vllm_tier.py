@@ -34,14 +34,14 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         check_placement(get_current_vllm_config_or_none() or vllm_config)
-        self._salts: list[Any] = []  # each tier's RequestSalts
+        self._tier_requests: list[Any] = []  # each tier's EngineRequests
         tiers = vllm_config.kv_transfer_config.kv_connector_extra_config.get("secondary_tiers", [])
         if role == KVConnectorRole.SCHEDULER:  # tiers exist only in the scheduler
             for tier in [tier for tier in tiers if tier.get("type") == _TIER]:
-                if (salts := _prepare(tier, vllm_config, kv_cache_config)) is None:
+                if (requests := _prepare(tier, vllm_config, kv_cache_config)) is None:
                     tiers.remove(tier)
                 else:
-                    self._salts.append(salts)
+                    self._tier_requests.append(requests)
         super().__init__(vllm_config, role, kv_cache_config)
 
         # The configuration may still be copied or sent to other processes.
@@ -54,14 +54,13 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
         super().on_new_request(request)
 
     def get_num_new_matched_tokens(self, request: Request, *args: Any, **kwargs: Any) -> Any:
-        for salts in self._salts:
-            salts.add(request)
+        for requests in self._tier_requests:
+            requests.add(request)
         return super().get_num_new_matched_tokens(request, *args, **kwargs)
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> KVConnectorMetadata:
-        for salts in self._salts:
-            for request in salts.weights.prepare_step(scheduler_output):
-                salts.add(request)
+        for requests in self._tier_requests:
+            requests.on_step(scheduler_output)
         return super().build_connector_meta(scheduler_output)
 
     @classmethod
@@ -77,7 +76,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
 
 
 def _prepare(tier: dict[str, Any], vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> Any:
-    """Complete a tier's configuration, and return its RequestSalts, or None if the engine cannot use the tier."""
+    """Complete a tier's configuration, and return its EngineRequests, or None if the engine cannot use the tier."""
     reason = release.untested_reason("allow_untested_version")
     if release.is_tested() or tier.get("allow_untested_version") is True:
         try:

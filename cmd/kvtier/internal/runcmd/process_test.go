@@ -89,7 +89,7 @@ func prompt(blockTokens uint32) error {
 	}
 
 	hashes := []paging.BlockHash{{1}, {2}, {3}}
-	fetch := client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: time.Minute, ForceLoad: true}
+	fetch := client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: time.Minute}
 	if _, err := c.Fetch(ctx, fetch); err != nil {
 		return err
 	}

@@ -15,18 +15,22 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import torch
 from sglang.srt.mem_cache import hicache_storage
 
+from kvtier._integration import admission
+from kvtier._integration.batch_loads import BatchLoader
 from kvtier._integration.compat import SGLANG_STORAGE
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
 from kvtier.errors import InvalidError
+from kvtier.lease import Lease
 from kvtier.sglang import callers, weights
 from kvtier.sglang.keys import clear, hash_keys, identify, only_decodes, track_flushes
 from kvtier.sglang.page_size import check_page_size
@@ -96,6 +100,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
         weights.watch()
         self._fetch_timeout = settings.fetch_timeout
+        self._prefill_rate = settings.prefill_rate
         self._salt = settings.salt
 
         # If this refuses the engine, it must not start. Without the backend, HiCache would give the same wrong hits.
@@ -107,6 +112,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         instance = self._engine.instance(engine_url) if engine_url and self._is_first_rank else None
         self._client = settings.connect("sglang", instance=instance, setting_digests=self._engine.setting_digests)
         check_storage(storage_config, NodeLink(self._client, self._salt).cache_identity())
+        self._loader = BatchLoader(self._client)
         self._purges = PageFence(self._client)
         self._lock = threading.Lock()
         self._namespaces: dict[str, Namespace] = {}
@@ -298,15 +304,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     def _fetch_pages(self, keys: list[str], copy_out: CopyPage, name: str = KV) -> list[bool]:
         """Copy each stored page with copy_out. SGLang uses the pages before the first miss."""
-        ns, counted = self._namespace(name), self._counts_toward_hit_rate(name)
-        lease = self._client.fetch(
-            ns,
-            hash_keys(keys),
-            mode=Mode.SET,
-            timeout=self._fetch_timeout,
-            counted=counted,
-            transfer=only_decodes(),
-        )
+        lease = self._fetch(keys, name)
         succeeded = [False] * len(keys)
         for row in range(lease.rows):
             page = lease.page(row)
@@ -316,6 +314,21 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             del page
         lease.release()  # raises LostError if a slot was reused during the copy
         return succeeded
+
+    def _fetch(self, keys: list[str], name: str) -> Lease:
+        """Fetch one batch of a hit. SGLang loads one batch at a time, until its prefetch policy ends the wait."""
+        ns, hashes = self._namespace(name), unpack_hashes(hash_keys(keys))
+        counted = self._counts_toward_hit_rate(name)
+        options: dict[str, Any] = {"timeout": self._fetch_timeout, "counted": counted, "transfer": only_decodes()}
+
+        # A backend does not see the engine's steps, so only a configured rate can make it prefer computing. A decode
+        # engine cannot compute a prompt at all.
+        if not self._prefill_rate or only_decodes():
+            return self._client.fetch(ns, hashes, mode=Mode.SET, **options)
+
+        own_prefill = len(keys) * self._pool(name).page_tokens / self._prefill_rate
+        load = admission.new_load_key(time.time(), own_prefill)
+        return self._loader.fetch(ns, hashes, load, admission.max_wait(own_prefill, 0, 0), **options)
 
     def _write_pages(self, keys: list[str], fill: CopyPage, name: str = KV, parent: bytes = b"") -> list[bool]:
         """Write the pages that the node lacks, using fill, and return whether each key is stored."""

@@ -385,7 +385,7 @@ class LookupReport(_message.Message):
     def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ..., engine_hit: bool = ..., exclusive: bool = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "first_block", "prefill_tokens_per_second", "uncounted", "windowed", "load", "transfer")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "first_block", "uncounted", "windowed", "load", "transfer")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -394,7 +394,6 @@ class FetchRequest(_message.Message):
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
-    PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     WINDOWED_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
@@ -407,12 +406,11 @@ class FetchRequest(_message.Message):
     timeout: _duration_pb2.Duration
     lease_ttl: _duration_pb2.Duration
     first_block: int
-    prefill_tokens_per_second: float
     uncounted: bool
     windowed: bool
     load: Load
     transfer: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ..., windowed: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., transfer: bool = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., first_block: _Optional[int] = ..., uncounted: bool = ..., windowed: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., transfer: bool = ...) -> None: ...
 
 class Load(_message.Message):
     __slots__ = ("id", "due_unix_micros")
@@ -730,13 +728,12 @@ class DropResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class ReadPagesRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "prefill_tokens_per_second", "uncounted", "timeout", "transfer")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "uncounted", "timeout", "transfer")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
-    PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_FIELD_NUMBER: _ClassVar[int]
@@ -745,11 +742,10 @@ class ReadPagesRequest(_message.Message):
     parts: _containers.RepeatedScalarFieldContainer[int]
     mode: FetchMode
     first_block: int
-    prefill_tokens_per_second: float
     uncounted: bool
     timeout: _duration_pb2.Duration
     transfer: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., transfer: bool = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., uncounted: bool = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., transfer: bool = ...) -> None: ...
 
 class ReadPagesResponse(_message.Message):
     __slots__ = ("header", "chunk")

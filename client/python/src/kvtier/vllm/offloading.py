@@ -8,6 +8,8 @@
 Each row of vLLM's host region (one chunk, all ranks) is one page. Lookups and copies run on
 background threads, so vLLM's scheduler never blocks. Every job finishes, and its rows are not
 touched after it is reported. An unavailable node causes misses.
+
+The node decides once whether a load is worth its wait, as for the connector, and an admitted load is finished.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import os
 import queue
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
@@ -29,57 +32,82 @@ import numpy as np
 from vllm.v1.kv_offload import base as offload
 from vllm.v1.kv_offload.tiering import base
 
+from kvtier._integration import admission
+from kvtier._integration.batch_loads import BatchLoader
 from kvtier._integration.logs import log_failure, use_vllm_logger
+from kvtier._integration.prefill import PrefillRate
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
 from kvtier._util.threads import start_pool
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.hostrows import HostRows, find_mapping_fd
-from kvtier.types import EngineInstance, Layout, Mode, Namespace, Part, Tier, WriteOutcome
+from kvtier.types import EngineInstance, Layout, LoadKey, Mode, Namespace, Part, Tier, WriteOutcome
 from kvtier.vllm import compat, release
 from kvtier.vllm.identity import check_causal, engine_identity
 from kvtier.vllm.offloading_events import OffloadingEvents
+from kvtier.vllm.prefill import PrefillTimer
 from kvtier.vllm.salts import media_is_unhashed, salted_hashes
 from kvtier.vllm.weights import WeightTracker
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
+    from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.kv_cache_interface import KVCacheConfig
     from vllm.v1.kv_offload.base import OffloadingEvent, OffloadingSpec, OffloadKey, ReqContext, ScheduleEndContext
     from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
     from vllm.v1.request import Request
 
 _PAGE_FORMAT_VERSION = 1  # bump when the contents of a page change
-_TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
+_STORE_THREADS = 4
+_LOAD_THREADS = 32  # a load waits for its turn at the node, which decides and orders only the loads that it sees
 _STORE_TIMEOUT = 1.0  # seconds to wait for space; vLLM cannot reuse the rows meanwhile
 _ENGINE_KEY = "engine"  # config key injected by prepare_tier
+_CONFIG_NAME = "the tier's configuration"
 
 
-class RequestSalts:
-    """The salts of an engine's requests by ID, which is all that vLLM tells a tier about them."""
+class EngineRequests:
+    """An engine's requests by ID, which is all that vLLM tells a tier about them. Used on the scheduler thread.
 
-    def __init__(self, weights: WeightTracker, has_adapters: bool) -> None:
+    Attributes:
+        weights: Identifies the weights behind each request's salt.
+        prefill: The speed at which the engine computes the requests.
+    """
+
+    def __init__(self, weights: WeightTracker, has_adapters: bool, prefill: PrefillRate, max_step_tokens: int) -> None:
         self.weights = weights
+        self.prefill = prefill
         self._has_adapters = has_adapters
+        self._prefill_timer = PrefillTimer(prefill, max_step_tokens)
         self._requests: dict[str, Request] = {}
 
     def add(self, request: Request) -> None:
         """Identify the weights of a request that vLLM is about to look up or run."""
+        if not self._requests:  # the engine has been idle
+            self._prefill_timer.discard()
         self.weights.identify(request)
         self._requests[request.request_id] = request
 
     def remove(self, request_id: str) -> None:
         self._requests.pop(request_id, None)
 
-    def get(self, request_id: str) -> bytes:
+    def on_step(self, step: SchedulerOutput) -> None:
+        """Note a step that vLLM has scheduled."""
+        for request in self.weights.prepare_step(step):
+            self.add(request)
+
+        scheduled = step.num_scheduled_tokens.items()
+        chunks = [(self._requests[name], tokens) for name, tokens in scheduled if tokens > 1 and name in self._requests]
+        self._prefill_timer.on_step(chunks, time.monotonic())
+
+    def salt(self, request_id: str) -> bytes:
         """Return a request's salt. It is random if the request is unknown and may have an adapter."""
         if (request := self._requests.get(request_id)) is not None:
             return self.weights.salt(request) or b""  # prepare_tier rules out None
         return os.urandom(16) if self._has_adapters else self.weights.base_salt
 
 
-def prepare_tier(config: dict[str, Any], vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> RequestSalts:
-    """Add the engine's identity to a tier's configuration, and return the salts that the tier will use.
+def prepare_tier(config: dict[str, Any], vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> EngineRequests:
+    """Add the engine's identity to a tier's configuration, and return the table of requests that the tier will use.
 
     Raises:
         IncompatibleError: The engine cannot have the tier.
@@ -92,10 +120,13 @@ def prepare_tier(config: dict[str, Any], vllm_config: VllmConfig, kv_cache_confi
         )
     check_causal(vllm_config, kv_cache_config)
     use_vllm_logger()
-    salts = RequestSalts(WeightTracker(vllm_config, is_only_cache=False), vllm_config.lora_config is not None)
-    engine = engine_identity(vllm_config, kv_cache_config, salts.weights.revision)
-    config[_ENGINE_KEY] = engine | {"salts": salts, "setting_digests": salts.weights.setting_digests}
-    return salts
+    weights = WeightTracker(vllm_config, is_only_cache=False)
+    prefill = PrefillRate(Options(config, _CONFIG_NAME).number("prefill_rate", 0))
+    max_step_tokens = vllm_config.scheduler_config.max_num_batched_tokens
+    requests = EngineRequests(weights, vllm_config.lora_config is not None, prefill, max_step_tokens)
+    engine = engine_identity(vllm_config, kv_cache_config, weights.revision)
+    config[_ENGINE_KEY] = engine | {"requests": requests, "setting_digests": weights.setting_digests}
+    return requests
 
 
 @dataclass
@@ -122,7 +153,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         base_params = set(inspect.signature(base.SecondaryTierManager.__init__).parameters)
         base_config = {k: config.pop(k) for k in list(config) if k in base_params}
         engine = config.pop(_ENGINE_KEY, None)
-        options = Options(config, "the tier's configuration")
+        options = Options(config, _CONFIG_NAME)
         settings = CommonSettings.parse(options)
         for key in ("allow_untested_version", "fail_on_untested_version"):  # applied by kvtier.vllm_tier
             options.choice(key, (False, True))
@@ -146,7 +177,9 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._rows: ByteArray = np.frombuffer(primary_kv_view.cast("B"), np.uint8).reshape(rows, self._row_bytes)
         self._layout = _build_layout(offloading_spec, self._row_bytes, engine)
         self._salt = settings.salt
-        self._fetch_timeout = settings.fetch_timeout
+        self._load_timeout = settings.fetch_timeout if options.is_set("fetch_timeout") else admission.LOAD_TIMEOUT
+        groups, chunk_blocks = offloading_spec.config.groups, offloading_spec.config.cache.blocks_per_chunk
+        self._chunk_tokens = {group.group_id: group.tokens_per_block * chunk_blocks for group in groups}
         instance = None
         if url:
             model, aliases = self._layout.model, self._layout.aliases
@@ -154,6 +187,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._client = settings.connect(
             "vllm-tier", fences=True, instance=instance, setting_digests=engine.get("setting_digests")
         )
+        self._loader = BatchLoader(self._client)
 
         # If the host region is a shared file, the node reads stored rows directly from it.
         region_fd = find_mapping_fd(self._rows.ctypes.data)
@@ -162,8 +196,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._register_lock = threading.Lock()
 
         # Used only by the scheduler thread.
-        self._salts: RequestSalts = engine["salts"]
-        self._salts.weights.report_to(self._client)
+        self._requests: EngineRequests = engine["requests"]
+        self._requests.weights.report_to(self._client)
         self._base_salt = b""  # that the event subscribers know of
         self._lookups: dict[OffloadKey, _Lookup] = {}
         self._request_keys: dict[str, set[OffloadKey]] = {}
@@ -171,6 +205,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._queued_lookups: list[tuple[OffloadKey, int, bytes]] = []  # key, sequence and salt
         self._batches_in_flight = self._last_sequence = 0
         self._jobs: dict[int, tuple[TransferJob, Future[None]]] = {}
+        self._loads: dict[int, LoadKey] = {}  # of those jobs that are loads
         spec_events = getattr(offloading_spec, "kv_events_config", None)
         events_enabled = events and bool(getattr(spec_events, "enable_kv_cache_events", False))
         self._events = (
@@ -182,8 +217,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         # Each entry is (job result, newly stored keys, their salt).
         self._finished: queue.SimpleQueue[tuple[JobResult, list[OffloadKey], bytes]] = queue.SimpleQueue()
         self._lookup_thread = start_pool(1, "kvtier-tier-lookup")
-        self._store_threads = start_pool(_TRANSFER_THREADS, "kvtier-tier-store")
-        self._load_threads = start_pool(_TRANSFER_THREADS, "kvtier-tier-load")
+        self._store_threads = start_pool(_STORE_THREADS, "kvtier-tier-store")
+        self._load_threads = start_pool(_LOAD_THREADS, "kvtier-tier-load")
         self.failed_jobs = 0
 
     def _namespace(self) -> Namespace:
@@ -201,7 +236,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             # A miss is final only for the requests that saw it. A new request looks again.
             self._last_sequence += 1
             lookup = self._lookups[key] = _Lookup(self._last_sequence, lookup.requests if lookup is not None else set())
-            self._queued_lookups.append((key, lookup.sequence, self._salts.get(req_context.req_id)))
+            self._queued_lookups.append((key, lookup.sequence, self._requests.salt(req_context.req_id)))
 
         lookup.requests.add(req_context.req_id)
         self._request_keys.setdefault(req_context.req_id, set()).add(key)
@@ -248,7 +283,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     def on_request_finished(self, req_context: ReqContext) -> None:
         self._began_after.pop(req_context.req_id, None)
-        self._salts.remove(req_context.req_id)
+        self._requests.remove(req_context.req_id)
         for key in self._request_keys.pop(req_context.req_id, ()):
             lookup = self._lookups.get(key)
             if lookup is not None:
@@ -267,13 +302,36 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         if not compat.allocate_rows(job_metadata):  # vLLM expects a success, and tries again later
             self._finished.put((base.JobResult(job_metadata.job_id, True), [], b""))
             return
-        deadline = time.monotonic() + self._fetch_timeout  # includes time queued for a thread
-        self._submit(job_metadata, self._load_threads, partial(self._load, deadline=deadline))
+
+        # vLLM does not say where in its prompt a load begins, so it is priced as the cheapest part.
+        work = admission.prefill_work(0, self._count_tokens(job_metadata.keys))
+        max_wait = self._max_wait(work)
+        load = admission.new_load_key(time.time(), work / self._requests.prefill.for_ordering)
+        self._loads[job_metadata.job_id] = load
+        deadline = time.monotonic() + self._load_timeout  # includes time queued for a thread
+        self._submit(
+            job_metadata, self._load_threads, partial(self._load, load=load, max_wait=max_wait, deadline=deadline)
+        )
+
+    def _count_tokens(self, keys: Iterable[OffloadKey]) -> int:
+        """Return the tokens that a load covers. Each KV cache group has its own keys for the same tokens."""
+        chunks = Counter(map(offload.get_offload_group_idx, keys))
+        return max((count * self._chunk_tokens[group] for group, count in chunks.items()), default=0)
+
+    def _max_wait(self, work: float) -> float:
+        """Return the argument of `Client.admit_load` for a new load, which would take so much work to compute."""
+        prefill = self._requests.prefill
+        if not prefill.is_known:
+            return 0
+
+        # A tier does not see which of the queued requests vLLM will compute, so it counts none of them.
+        worthwhile_wait = admission.max_wait(work / prefill.tokens_per_second, 0, len(self._loads))
+        return min(worthwhile_wait, self._load_timeout)  # a load that runs into its timeout only wastes reads
 
     def _submit(self, job: TransferJob, threads: ThreadPoolExecutor, transfer: Any) -> None:
         keys = list(job.keys)
         rows = [int(row) for row in job.chunk_ids]
-        salt = self._salts.get(job.req_context.req_id)
+        salt = self._requests.salt(job.req_context.req_id)
         self._jobs[job.job_id] = job, threads.submit(self._run, job, transfer, keys, rows, salt)
 
     def _run(self, job: TransferJob, transfer: Any, keys: list[OffloadKey], rows: list[int], salt: bytes) -> None:
@@ -334,13 +392,13 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         return next((salted_hashes([k], salt)[0] for k in earlier if offload.get_offload_group_idx(k) == group), b"")
 
     def _load(
-        self, keys: list[OffloadKey], rows: list[int], salt: bytes, deadline: float
+        self, keys: list[OffloadKey], rows: list[int], salt: bytes, load: LoadKey, max_wait: float, deadline: float
     ) -> tuple[list[bool], list[OffloadKey]]:
         """Copy pages into rows. Returns each key's success and, to match `_store`, an empty list."""
         hashes = salted_hashes(keys, salt)
         succeeded = [False] * len(keys)
         remaining = max(deadline - time.monotonic(), 0)  # 0 fetches only resident pages
-        lease = self._client.fetch(self._namespace(), hashes, mode=Mode.SET, timeout=remaining)
+        lease = self._loader.fetch(self._namespace(), hashes, load, max_wait, timeout=remaining)
         for index in range(min(lease.rows, len(rows))):
             page = lease.page(index)
             if page is not None:
@@ -352,8 +410,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     def _announce_new_weights(self) -> None:
         """Tell the event subscribers if the stored chunks no longer match."""
-        if self._salts.weights.base_salt != self._base_salt:
-            self._base_salt = self._salts.weights.base_salt
+        if self._requests.weights.base_salt != self._base_salt:
+            self._base_salt = self._requests.weights.base_salt
             if self._events is not None:
                 self._events.clear()
 
@@ -364,6 +422,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             while True:
                 result, new_keys, salt = self._finished.get_nowait()
                 job, _ = self._jobs.pop(result.job_id, (None, None))
+                self._loads.pop(result.job_id, None)
                 results.append(result)
                 if not result.success:
                     self.failed_jobs += 1
@@ -398,14 +457,16 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         vLLM calls this only when it resets its caches, for example after a weight update.
         """
         self._cancel_or_await_jobs()
-        self._salts.weights.mark()
+        self._requests.weights.mark()
 
     def _cancel_or_await_jobs(self) -> None:
-        """Fail the queued jobs and wait for the running ones."""
+        """Fail the queued jobs, end the waits of loads, and wait for the running jobs."""
         for job, future in list(self._jobs.values()):
             if future.cancel():
                 result = self._job_result(job, list(job.keys), succeeded=[False] * len(job.keys), seconds=0.0)
                 self._finished.put((result, [], b""))
+        for load in self._loads.values():  # they could otherwise wait for minutes
+            self._client.end_load(load)
         wait([future for _, future in self._jobs.values() if not future.cancelled()])
 
     def shutdown(self) -> None:

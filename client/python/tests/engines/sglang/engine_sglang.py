@@ -239,6 +239,20 @@ def test_ranks_count_each_token_once(backend: Any, node: Node) -> None:
     assert token_counts(node, "counted") == (4 * PAGE, 10 * PAGE)
 
 
+@pytest.mark.parametrize(("extra", "loaded"), [({}, 4), ({"prefill_rate": PAGE}, 1)])
+def test_only_a_configured_prefill_rate_lets_the_node_decline_a_batch(
+    backend: Any, monkeypatch: pytest.MonkeyPatch, extra: dict[str, int], loaded: int
+) -> None:
+    storage = backend(pool("page_first"), model_name=f"declined/{loaded}", extra=extra)
+    hashes = keys(4, seed=3)
+    assert all(storage.batch_set_v1(hashes, indices([0, 1, 2, 3])))
+    admit_load = mock.Mock(return_value=kvtier.types.Admission(declined=True, admitted_blocks=1, forecast=60))
+    monkeypatch.setattr(storage._client, "admit_load", admit_load)
+
+    assert storage.batch_get_v1(hashes, indices([4, 5, 6, 7])) == [True] * loaded + [False] * (4 - loaded)
+    assert [call.kwargs["max_wait"] for call in admit_load.call_args_list] == ([4] if extra else [])
+
+
 def test_single_keys(backend: Any) -> None:
     host = pool("page_first")
     storage = backend(host, zero_copy=False, model_name="single")

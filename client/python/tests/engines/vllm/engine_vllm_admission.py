@@ -274,7 +274,7 @@ def test_every_rank_fetches_with_the_key_and_timeout_of_its_load(
     assert engine.hits(engine.send(PROMPTS[0])) == [HIT]
 
     assert [fetch["timeout"] for fetch in waiting(fetches)] == [timeout, timeout]
-    assert all(fetch["force_load"] and fetch["load"] for fetch in waiting(fetches))
+    assert all(fetch["load"] for fetch in waiting(fetches))
 
 
 def test_refused_fetch_is_retried(rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -934,6 +934,26 @@ def test_offloading_tier_serves_a_second_engine(start_with_tier: Start, node: No
             assert engine.run(prompt(330)) == [hit]
 
 
+def test_offloading_tier_weighs_a_load_against_the_measured_prefill(
+    start_with_tier: Start, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_with_tier(node).run(prompt(330))
+    engine = start_with_tier(node)
+    engine.run([token + 1 for token in prompt(330)])
+
+    limits = []
+    admit_load = kvtier.Client.admit_load
+
+    def record_limit(*args: Any, max_wait: float) -> Any:
+        limits.append(max_wait)
+        return admit_load(*args, max_wait=max_wait)
+
+    monkeypatch.setattr(kvtier.Client, "admit_load", record_limit)
+    assert engine.run(prompt(330)) == [320]
+    assert limits
+    assert all(limits), "0 would admit a load however slow it is"
+
+
 def test_routed_engine_registers_and_opens_session_from_header(start: Start, nodes: Nodes, weights: str) -> None:
     node, _ = start_two_nodes(nodes, http_listen="127.0.0.1:0")
     engine = start(node, engine_url="http://10.0.0.1:8000/")

@@ -12,6 +12,7 @@ import urllib.request
 import uuid
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import conftest
 import numpy as np
@@ -38,7 +39,10 @@ from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 import kvtier
 import kvtier.hashing
-from kvtier.vllm.offloading import RequestSalts
+from kvtier._integration.admission import LOAD_TIMEOUT
+from kvtier._integration.prefill import PrefillRate
+from kvtier.types import Admission
+from kvtier.vllm.offloading import EngineRequests
 from kvtier.vllm.salts import salted_hashes
 
 ROW_BYTES = 16 << 10
@@ -71,7 +75,6 @@ class FixedWeights:
 
     def __init__(self) -> None:
         self.base_salt = b""
-        self.salts = RequestSalts(self, has_adapters=False)
 
     def report_to(self, client: Any) -> None:
         pass
@@ -84,6 +87,8 @@ def offloading_config(
     node: Node, model: str, events: bool = False, revision: str = "1", **tier: Any
 ) -> OffloadingConfig:
     """Return vLLM's offloading config with one KvtierTier. tier overrides that tier's settings."""
+    prefill = PrefillRate(tier.get("prefill_rate", 0))
+    requests = EngineRequests(FixedWeights(), has_adapters=False, prefill=prefill, max_step_tokens=2048)
     tiers = [
         {
             "type": "KvtierTier",
@@ -94,7 +99,7 @@ def offloading_config(
             "staging_bytes": 1 << 20,
             "enable_kv_events": events,
             "locality": "LOCAL",
-            "engine": {"model": model, "revision": revision, "blocks": "", "dp_rank": 0, "salts": FixedWeights().salts},
+            "engine": {"model": model, "revision": revision, "blocks": "", "dp_rank": 0, "requests": requests},
             **tier,
         }
     ]
@@ -267,7 +272,7 @@ def test_new_weights_announce_removals(engine: Any) -> None:
     hashes = keys(3, seed=5)
     driver.store("a", hashes)
     driver.events()
-    driver.tier._salts.weights.base_salt = b"new"
+    driver.tier._requests.weights.base_salt = b"new"
     driver.clear_host_region()
     assert driver.events() == [(hashes, True)]
     assert driver.hits(driver.request("b"), hashes) == 0
@@ -395,10 +400,69 @@ def test_failed_load_is_partial_miss(engine: Any) -> None:
     assert all(np.array_equal(a, content(k)) for a, k in zip(driver.load(context, hashes[:2]), hashes, strict=False))
 
 
+@pytest.mark.parametrize(
+    ("settings", "max_wait", "timeout"),
+    [
+        ({}, 0, LOAD_TIMEOUT),  # the engine has computed nothing yet
+        ({"prefill_rate": 32}, 8, LOAD_TIMEOUT),
+        ({"prefill_rate": 32, "fetch_timeout": 5}, 5, 5),
+    ],
+)
+def test_node_decides_whether_a_hit_is_loaded(
+    engine: Any, monkeypatch: pytest.MonkeyPatch, settings: dict[str, float], max_wait: float, timeout: float
+) -> None:
+    driver = engine(f"org/admission-{max_wait}", **{"fetch_timeout": None} | settings)
+    hashes = keys(4, seed=31)  # 256 tokens
+    driver.store("a", hashes)
+    client = mock.Mock(wraps=driver.tier._client)
+    monkeypatch.setattr(driver.tier._loader, "_client", client)
+
+    driver.clear_host_region()
+    assert driver.hits(driver.request("admitted"), hashes) == 4
+    load = client.admit_load.call_args.args[2]
+    assert client.admit_load.call_args.kwargs["max_wait"] == pytest.approx(max_wait, rel=0.01)
+    assert client.fetch.call_args.kwargs["load"] == load
+    assert timeout / 2 < client.fetch.call_args.kwargs["timeout"] <= timeout
+    client.end_load.assert_called_once_with(load)
+
+    driver.clear_host_region()
+    client.admit_load.return_value = Admission(declined=True, admitted_blocks=1, forecast=60)
+    assert driver.hits(driver.request("declined"), hashes) == 1
+    assert client.end_load.call_count == 2
+
+
+def test_drain_ends_the_wait_of_a_load(engine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    driver = engine("org/drain-load", fetch_timeout=None)
+    hashes = keys(2, seed=32)
+    driver.store("a", hashes)
+    driver.clear_host_region()
+    fetching, ended = threading.Event(), threading.Event()
+
+    def fetch_until_ended(*_: Any, **__: Any) -> kvtier.Lease:
+        fetching.set()
+        assert ended.wait(20)
+        return kvtier.Lease(parts=1)
+
+    def has_started() -> bool:
+        assert driver.manager.lookup(hashes[0], context) is not LookupResult.MISS
+        if hasattr(driver.manager, "commit_hits") and driver.tier._lookups[hashes[0]].found:
+            driver.manager.commit_hits(hashes[:1], context)
+        driver.step()
+        return fetching.is_set()
+
+    monkeypatch.setattr(driver.tier._client, "fetch", fetch_until_ended)
+    monkeypatch.setattr(driver.tier._client, "end_load", lambda _: ended.set())
+    monkeypatch.setattr("kvtier.vllm.offloading.log_failure", failures := mock.Mock())
+    context = driver.request("b")
+    eventually("the load to start", has_started)
+    driver.tier.drain_jobs()
+    failures.assert_not_called()
+
+
 def test_drain_waits_for_running_jobs_and_fails_queued_ones(engine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     import kvtier.vllm.offloading as module
 
-    monkeypatch.setattr(module, "_TRANSFER_THREADS", 1)
+    monkeypatch.setattr(module, "_STORE_THREADS", 1)
     driver = engine("org/drain")
     resume = threading.Event()
     started = threading.Event()

@@ -32,7 +32,7 @@ const KNOWN_REASONS = {
   REASON_IDENTITY_MISMATCH: "the stored copy belonged to another page and was dropped",
   REASON_IO_ERROR: "the disk or device failed",
   REASON_UNREACHABLE: "only unreachable nodes had the block",
-  REASON_TOO_SLOW: "loading the block would have taken too long",
+  REASON_TOO_SLOW: "the block's disk or device hangs, or is far slower than the others",
 };
 
 function verdictBadge({ verdict }) {
