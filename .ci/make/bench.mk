@@ -108,7 +108,7 @@ TINY_CHATS := --model $(TINY)/model --chats 4 --concurrency 1 --overflow-turns 1
 
 # Every system, and every scenario.
 TINY_CLUSTER_CASES := round-robin/* sticky/kvtier-ram windowed/*-tuned recurrent/kvtier-ram one-server/* full-disks/* \
-	tool-loops/* tool-loops-round-robin/kvtier-ram
+	tool-loops/* tool-loops-round-robin/kvtier-ram chat/kvtier-ram chat/simple batch-job/kvtier-ram batch-job/simple
 
 test-bench: $(shell .ci/list-suites bench) ## Run every published benchmark at a tiny size
 

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import statistics
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -47,7 +48,8 @@ class Setup(NamedTuple):
     title: str
     model: str
     scenario: str
-    default_alternative: str  # the system with which the defaults are compared
+    default_alternative: str | None  # the system with which the defaults are compared, if the row has kvtier's
+    system: str | None = None  # of kvtier; by default, the best one that has run
 
 
 SETUPS = (
@@ -56,7 +58,10 @@ SETUPS = (
     Setup("vLLM", "3 servers, round-robin", RECURRENT, "recurrent", "mooncake-default"),
     Setup("vLLM", "3 servers, round-robin, tool loops", RECURRENT, "tool-loops-round-robin", "mooncake-default"),
     Setup("vLLM", "3 servers, sticky", FULL, "sticky", "simple"),
-    Setup("vLLM", "1 server", FULL, "one-server", "simple"),
+    Setup("vLLM", "1 server", FULL, "one-server", "simple", "kvtier-ram"),
+    Setup("vLLM", "1 server, `--policy lru`", FULL, "one-server", None, "kvtier-lru"),
+    Setup("vLLM", "1 server, chat", FULL, "chat", "simple"),
+    Setup("vLLM", "1 server, beside a batch job", FULL, "batch-job", "simple"),
     Setup("vLLM", "1 server, tool loops", RECURRENT, "tool-loops", "simple"),
     Setup("SGLang", "1 engine", FULL, "dense", "write_through"),
     Setup("SGLang", "1 engine", WINDOWED, "windowed", "write_through"),
@@ -74,7 +79,13 @@ THREE_SERVERS = {
     "recurrent": "Recurrent",
     "tool-loops-round-robin": "Tool loops",
 }
-ONE_SERVER = {"one-server": "RAM only", "tool-loops": "Tool loops", "full-disks": "Full disks"}
+ONE_SERVER = {
+    "one-server": "RAM only",
+    "chat": "Chat",
+    "batch-job": "Batch job",
+    "tool-loops": "Tool loops",
+    "full-disks": "Full disks",
+}
 SGLANG_ALONE = {"dense": "Full attention", "windowed": "Windowed", "recurrent": "Recurrent", "disk": "With a disk"}
 SGLANG_POOLED = {"two-engines": "2 engines, 1 server", "three-nodes": "3 servers"}
 
@@ -243,24 +254,26 @@ class Score(NamedTuple):
 def score(replays: Replays, setup: Setup) -> Score | None:
     """Compare kvtier's best system with the alternative against which it does worst, unless either has not run."""
     measured = [system for system in replays.titles if replays.runs(setup.scenario, system)]
-    ours = [system for system in measured if system.startswith("kvtier")]  # the default is first
+    others = [system for system in measured if not system.startswith("kvtier")]
+    ours = [system for system in measured if system not in others and setup.system in (None, system)]  # default first
     if not ours:
         return None
     best = min(ours, key=lambda system: statistics.median(replays.ratios(setup.scenario, system, ours[0]) or [1]))
 
-    by_alternative = {system: replays.ratios(setup.scenario, best, system) for system in measured if system not in ours}
+    by_alternative = {system: replays.ratios(setup.scenario, best, system) for system in others}
     comparable = [system for system, ratios in by_alternative.items() if ratios]
     if not comparable:
         return None
     alternative = max(comparable, key=lambda system: statistics.median(by_alternative[system]))
 
+    default = setup.default_alternative
     return Score(
         setup=setup,
         alternative=replays.titles[alternative],
         ratios=by_alternative[alternative],
         note=replays.titles[best].removeprefix("kvtier") if best != ours[0] else "",
-        default_alternative=replays.titles[setup.default_alternative],
-        default_ratios=replays.ratios(setup.scenario, ours[0], setup.default_alternative),
+        default_alternative=replays.titles[default] if default else "",
+        default_ratios=replays.ratios(setup.scenario, ours[0], default) if default else [],
         build=replays.runs(setup.scenario, best)[0]["conditions"]["kvtier"],
     )
 
@@ -348,8 +361,10 @@ def replay_conditions_text(replays: Replays) -> str:
     versions = ", ".join(sorted(set().union(*packages) - {""}))
     loads = format_range((machine["load_average"] for machine in machines), 1)
     is_shared = any(machine["load_average"] > 2 * machine["cpus"] for machine in machines)
+    own_workloads = (case["workload"] for case in replays.result["cases"].values() if "workload" in case)
+    workloads = ", ".join(dict.fromkeys([replays.result["workload"], *own_workloads]))
     return (
-        f"Measured on {dates} with {replays.result['workload']} and build {builds}, using\n{versions}.\n"
+        f"Measured on {dates} with {workloads} and build {builds}, using\n{versions}.\n"
         f"The machine had {machines[0]['cpus']} CPUs, and a load average of {loads} before the runs."
         + ("\nOther jobs shared it during some of them." if is_shared else "")
     )
@@ -645,7 +660,7 @@ def plot_hit_rate(r: Results) -> Figure:
 
 def plot_scoreboard(r: Results) -> Figure:
     """Draw bars from 1 on a logarithmic axis, so that a win and a loss by the same factor are equally long."""
-    figure, axes = plt.subplots(figsize=(12, 5.2))
+    figure, axes = plt.subplots(figsize=(12, 6))
     scores = scoreboard(r)
     for row, each in enumerate(scores):
         median, verdict = statistics.median(each.ratios), verdict_of(each.ratios)
@@ -675,6 +690,11 @@ PLOTS = {"scoreboard": plot_scoreboard, "peers": plot_peers, "baselines": plot_b
 
 def main() -> None:
     results = Results()
+    scored = [each.setup for each in scoreboard(results)]
+    for setup in SETUPS:
+        if setup not in scored:
+            print(f'the scoreboard lacks "{setup.engine}, {setup.title}": run {setup.scenario}/*', file=sys.stderr)
+
     plt.rcParams.update({"axes.spines.top": False, "axes.spines.right": False, "figure.constrained_layout.use": True})
     for name, plot in PLOTS.items():
         plot(results).savefig(RESULTS / f"{name}.png", dpi=110)

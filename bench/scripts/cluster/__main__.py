@@ -4,9 +4,11 @@
     make bench-cluster BENCHFLAGS="--runs 1 'round-robin/kvtier-*'"
 
 The requests come from agent_trace.jsonl.gz in KVTIER_TRACES, or else from the generated agent workload.
+Those of the chat scenario come from conversation_trace.jsonl, or else from the generated chat workload.
 A case has three runs, each of which counts another window of them after a warm-up.
 Runs are added to the result file, so an interrupted command continues where it stopped. A case starts over
-if its scenario, the alternative's release or, for kvtier, the build has changed. Use --again after uncommitted changes.
+if its scenario, its trace, the alternative's release or, for kvtier, the build has changed.
+Use --again after uncommitted changes.
 Commands that run at the same time need different result files.
 """
 
@@ -15,6 +17,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import fnmatch
+import functools
 import importlib.metadata
 import itertools
 import json
@@ -95,6 +98,13 @@ def resize(scenario: Scenario, requests: int | None, is_generated: bool) -> Scen
     return scenario
 
 
+def is_current(case: str, result: dict[str, Any], scenario: Scenario, build: str) -> bool:
+    """Return whether a case's result is for this scenario, and for this build or this release of the alternative."""
+    measured, current = ("kvtier", build) if "/kvtier" in case else ("peer", peer_release(case))
+    settings = dataclasses.asdict(Scenario()) | result["scenario"]  # a setting that it lacks had its default
+    return settings == dataclasses.asdict(scenario) and result["runs"][0]["conditions"].get(measured) == current
+
+
 def record(cases: list[str], windows: list[int], requests: int | None, again: bool, kvtier: str, path: Path) -> None:
     """Measure each case in those of the windows that the result file lacks."""
     source, name = agent_trace.find_workload()
@@ -103,19 +113,21 @@ def record(cases: list[str], windows: list[int], requests: int | None, again: bo
         sys.exit(f"{path} has results for {result['workload']}, not {name}; check KVTIER_TRACES, or remove the file")
     results.write(path, result)  # fails before the first run if the file cannot be written
     print(f"replaying {name}")
-    trace, build = workload.read_trace(kvtier, source), results.conditions(kvtier)["kvtier"]
+    chat_source, chat_name = workload.find_chat_workload()
+    read_trace = functools.cache(functools.partial(workload.read_trace, kvtier))
+    build = results.conditions(kvtier)["kvtier"]
 
     for window, case in itertools.product(windows, cases):
         scenario = resize(CASES[case], requests, is_generated=source == "agent")
-        settings = dataclasses.asdict(scenario)
+        own_source, own_name = (chat_source, chat_name) if scenario.chat else (source, name)
         old = result["cases"].get(case)
-        measured, current = ("kvtier", build) if "/kvtier" in case else ("peer", peer_release(case))
-        is_outdated = old and old["runs"][0]["conditions"].get(measured) != current
-        kept = [] if not old or is_outdated or old["scenario"] != settings else old["runs"]
+        has_same_trace = old and old.get("workload", name) == own_name
+        kept = old["runs"] if has_same_trace and is_current(case, old, scenario, build) else []
         runs = {run["window"]: run for run in kept}
         if again or window not in runs:
-            runs[window] = measure(case, scenario, window, trace, kvtier)
-            result["cases"][case] = {"scenario": settings, "runs": [runs[each] for each in sorted(runs)]}
+            runs[window] = measure(case, scenario, window, read_trace(own_source), kvtier)
+            description = {"scenario": dataclasses.asdict(scenario), "workload": own_name}
+            result["cases"][case] = description | {"runs": [runs[each] for each in sorted(runs)]}
             results.write(path, result)
 
 

@@ -1,20 +1,27 @@
-"""Turns an agent trace into requests for an engine whose blocks each stand for many more tokens than they have."""
+"""Turns a trace into requests for an engine whose blocks each stand for many more tokens than they have."""
 
 from __future__ import annotations
 
+import hashlib
 import json
+import os
 import subprocess
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from engine_vllm_child import BLOCK
 
-from cluster.cases import MODELS, WINDOWS, Scenario
+from cluster.cases import BATCH_PROMPT_TOKENS, BATCH_REPLY_TOKENS, MODELS, WINDOWS, Scenario
 
 TRACE_BLOCK_TOKENS = 512
 MAX_PROMPT_TOKENS = 256 << 10  # in the trace; longer prompts are left out
 SYSTEM_PROMPT_TOKENS = 2048  # in the trace; requests that share no more are different conversations
 SHIFT = 250  # each copy of the trace is this many requests ahead of the last
+BATCH_COPY = -1  # stands for the batch job, which shares no block with a copy of the trace
+
+CHAT_FILE_NAME = "conversation_trace.jsonl"
+CHAT_SHA256 = "b8cbb061a85206d729d91cdc2981f43c9e0d99209dce588d3af5f7934408b9df"
 
 
 @dataclass
@@ -41,6 +48,15 @@ def scale_of(scenario: Scenario) -> int:
     return MODELS[scenario.model].block_tokens // BLOCK
 
 
+def find_chat_workload() -> tuple[str, str]:
+    """Return the --trace that the chat scenario replays, and a name that identifies its requests."""
+    public = Path(os.environ.get("KVTIER_TRACES", ""), CHAT_FILE_NAME)
+    if "KVTIER_TRACES" not in os.environ or not public.is_file():
+        return "chat", "the generated chat workload"
+    digest = hashlib.sha256(public.read_bytes()).hexdigest()
+    return str(public), "Mooncake's conversation trace" if digest == CHAT_SHA256 else f"a trace with SHA-256 {digest}"
+
+
 def read_trace(kvtier: str, name: str) -> list[dict[str, Any]]:
     """Return the rows of a trace file or a generated workload, in time order."""
     command = [f"{kvtier}-bench", "trace", f"--trace={name}", f"--block-tokens={TRACE_BLOCK_TOKENS}"]
@@ -64,6 +80,19 @@ class _Arrival(NamedTuple):
         return [(self.copy, each) for each in last_ids[:whole]]
 
 
+def _add_batch_job(arrivals: list[_Arrival], interval: int) -> list[_Arrival]:
+    """Return the arrivals with a new prompt of the batch job after every interval of them."""
+    ids_per_prompt = BATCH_PROMPT_TOKENS // TRACE_BLOCK_TOKENS
+    mixed = []
+    for count, arrival in enumerate(arrivals, 1):
+        mixed.append(arrival)
+        if count % interval == 0:
+            ids = range(count * ids_per_prompt, (count + 1) * ids_per_prompt)
+            row = {"input_length": BATCH_PROMPT_TOKENS, "output_length": BATCH_REPLY_TOKENS, "hash_ids": ids}
+            mixed.append(arrival._replace(copy=BATCH_COPY, row=row))
+    return mixed
+
+
 def _select(trace: list[dict[str, Any]], scenario: Scenario, window: int) -> list[_Arrival]:
     """Interleave shifted copies of the trace, and return the warm-up followed by the window."""
     block_tokens = MODELS[scenario.model].block_tokens
@@ -72,6 +101,8 @@ def _select(trace: list[dict[str, Any]], scenario: Scenario, window: int) -> lis
         origin = trace[WINDOWS[window] + copy * SHIFT]["timestamp"]
         arrivals += [_Arrival(row["timestamp"] - origin, copy, row, block_tokens) for row in trace]
     arrivals.sort(key=lambda arrival: arrival[:2])
+    if scenario.batch_interval:
+        arrivals = _add_batch_job(arrivals, scenario.batch_interval)
 
     start = sum(arrival.millisecond < 0 for arrival in arrivals)
     first, end = start - scenario.warm_up, start + scenario.requests

@@ -74,6 +74,24 @@ def test_smaller_blocks_keep_the_lengths_and_the_conversations(trace: list[dict[
     assert [each.conversation for each in requests] == [0, 1, 0]
 
 
+def test_batch_job_is_steady_and_repeats_no_block(trace: list[dict[str, Any]]) -> None:
+    requests = workload.build(trace, Scenario(copies=1, warm_up=0, requests=90, batch_interval=8), 1)
+
+    jobs = [index for index, request in enumerate(requests) if len(request.blocks) == 16]
+    assert jobs == list(range(jobs[0], 90, 9))
+    assert len(jobs) == 10
+    assert all(request.new_blocks == len(request.blocks) for request in requests)
+
+
+def test_chat_workload_names_its_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVTIER_TRACES", str(tmp_path))
+    assert workload.find_chat_workload() == ("chat", "the generated chat workload")
+
+    other = tmp_path / "conversation_trace.jsonl"
+    other.write_bytes(b"{}")
+    assert workload.find_chat_workload() == (str(other), f"a trace with SHA-256 {hashlib.sha256(b'{}').hexdigest()}")
+
+
 def test_no_reply_completes_a_block(trace: list[dict[str, Any]]) -> None:
     computed = {request.tail_tokens + request.reply_tokens - 1 for request in workload.build(trace, SCENARIO, 1)}
     assert computed == {BLOCK - 1}
