@@ -51,6 +51,7 @@ class Scenario:
     read_rate: float = 25 * GB  # of a server's disks together
     writes_take_time: bool = False  # in which the disks do not read
     is_on_disk: bool = True  # the stored prompts have left RAM when the run starts
+    is_full: bool = False  # the last server's RAM is full of other prompts when the run starts
     fault: str = ""  # strikes the first server during the first load: "hung-disk" or "frozen-node"
     has_rival: bool = False  # another tenant on the last server reads from the first as much as it can
 
@@ -61,6 +62,7 @@ class Burst(Scenario):
 
     hits: int = 8
     blocks: int = LONG
+    reply_tokens: int = 1
     has_straggler: bool = False  # a short hit arrives a second later, and is reported by itself
 
 
@@ -117,6 +119,11 @@ HITS |= {
     "sglang-slow-1": replace(HITS["slow-1-one-engine"], engine="sglang"),
     "sglang-slow-1-burst": Burst(engine="sglang", read_rate=1 * GB),
 }
+
+# These run without disks. The second ten hits queue for GPU memory, during which the node could prefetch them.
+_QUEUE_FROM_PEER = replace(_FROM_PEER, hits=20, reply_tokens=3000, is_hybrid=False, is_on_disk=False)
+DISKLESS_HITS = {"peer-queue": _QUEUE_FROM_PEER, "peer-queue-full": replace(_QUEUE_FROM_PEER, is_full=True)}
+
 AGENTS = {f"agents-{count}": Agents(agents=count) for count in range(12, 241, 12)}
 
 # These only show that the benchmark runs.
@@ -128,12 +135,16 @@ TINY = {
 }
 
 # A case is named SCENARIO/SYSTEM.
-SCENARIOS = HITS | AGENTS | TINY
-CASES = {
-    f"{name}/{system}": scenario
-    for name, scenario in SCENARIOS.items()
-    for system in (SYSTEMS if isinstance(scenario, Agents) else ("none", "kvtier-disk"))
-}
+SCENARIOS = HITS | DISKLESS_HITS | AGENTS | TINY
+
+
+def _systems_of(name: str) -> tuple[str, ...]:
+    if isinstance(SCENARIOS[name], Agents):
+        return tuple(SYSTEMS)
+    return ("none", "kvtier-ram" if name in DISKLESS_HITS else "kvtier-disk")
+
+
+CASES = {f"{name}/{system}": scenario for name, scenario in SCENARIOS.items() for system in _systems_of(name)}
 
 # The default run has few points, so each system's lie around its limit. Small runs accompany the largest.
 _SWEEP = {

@@ -123,6 +123,9 @@ class Kvtier(System):
 
     def attach(self, engine: Engine) -> None:
         self._layout = engine.wait_for_layout()
+        if self.scenario.is_full:
+            for _ in range(cases.RAM_BYTES // (cases.LONG * BLOCK_BYTES) + 2):
+                self._write(self._writers[-1], [random.randbytes(32) for _ in range(cases.LONG)])
 
     def store(self, engine: Engine, server: int, turn: Turn) -> None:
         # An engine that computed the prompts in no time would mislead its connector, so a client writes them.

@@ -52,7 +52,7 @@ def _hit(ids: Iterator[int], engine: int, arrival: float, blocks: int, new_block
 
 
 def _burst(scenario: Burst, ids: Iterator[int]) -> list[Client]:
-    clients = [_hit(ids, 0, 0, scenario.blocks) for _ in range(scenario.hits)]
+    clients = [_hit(ids, 0, 0, scenario.blocks, reply_tokens=scenario.reply_tokens) for _ in range(scenario.hits)]
     if scenario.has_straggler:
         clients.append(_hit(ids, 0, 1, SHORT, is_straggler=True))
     return clients
