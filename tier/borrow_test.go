@@ -84,13 +84,21 @@ func (cache *testCache) prefetchAll(hashes []paging.BlockHash) *tier.PrefetchHan
 	return handle
 }
 
-// A borrowed block is listed and written only once it is reused or something relies on it.
+// A borrowed block is listed and written only once it is read often, or something relies on it.
 func TestBorrowedBlocksAreAdopted(t *testing.T) {
 	hashes := promptHashes(1, 8)
 	read := func(req tier.FetchRequest) func(*testCache) {
 		req.Hashes = hashes
 		return func(c *testCache) { c.fetch(c.t.Context(), req).Release() }
 	}
+	repeat := func(times int) func(*testCache) {
+		return func(c *testCache) {
+			for range times {
+				c.fetchPrefixLen(hashes)
+			}
+		}
+	}
+	var owner *fakePeer
 	for name, test := range map[string]struct {
 		then   func(*testCache)
 		reason tier.AdoptionReason // empty if the blocks stay borrowed
@@ -105,10 +113,23 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 				c.t.Error("the node promised to keep a borrowed block")
 			}
 		}, ""},
+		"seven repeats": {repeat(7), ""},
+		"engine hits": {func(c *testCache) {
+			for range 20 {
+				c.touch(hashes)
+			}
+		}, ""},
+		"write": {func(c *testCache) { c.putPrefix(hashes) }, ""},
 
-		"second read":    {read(tier.FetchRequest{}), "reuse"},
-		"engine hit":     {func(c *testCache) { c.touch(hashes) }, "reuse"},
-		"write":          {func(c *testCache) { c.putPrefix(hashes) }, "write"},
+		"eight repeats": {repeat(8), "repeat"},
+		"local write": {func(c *testCache) {
+			c.write.Local = true
+			c.putPrefix(hashes)
+		}, "write"},
+		"write without a promise": {func(c *testCache) {
+			_, _ = owner.Drop(owner.nsID, hashes)
+			c.putPrefix(hashes)
+		}, "write"},
 		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, "write"},
 		"handover":       {read(tier.FetchRequest{Handover: true, SkipHitStats: true}), "handover"},
 		"priority": {
@@ -126,6 +147,7 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 					t.Errorf("the change feed reports %d borrowed blocks", n)
 				}
 
+				owner = peer
 				test.then(cache)
 				time.Sleep(2 * tier.DefaultFlushDelay)
 				want := 0
@@ -150,6 +172,122 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Whatever an engine does with a peer's prompt, it makes no difference whether the borrowed copy has lasted: the
+// node adopts the prompt at the same step, and the owner sees the same last use.
+func TestBorrowingDoesNotDependOnTheCopy(t *testing.T) {
+	hashes := promptHashes(1, 8)
+	steps := map[byte]func(*testCache){
+		'r': func(c *testCache) { c.fetchPrefixLen(hashes) },
+		'w': func(c *testCache) { c.readInWindows(hashes) },
+		's': func(c *testCache) { c.putPrefix(hashes) },
+		't': func(c *testCache) { c.touch(hashes) },
+		'p': func(c *testCache) {
+			defer c.prefetchAll(hashes).Cancel()
+			c.fetchPrefixLen(hashes)
+		},
+	}
+	for _, script := range []string{"rrrrrrrrr", "rsrsrsrsrsrsrsrsr", "rttttttttttssssssssssrrrrrrrr", "pspwtpspwtrsrsr"} {
+		for _, isEvicted := range []bool{false, true} {
+			withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
+				peer.putPrefix(hashes)
+				for i, step := range []byte(script) {
+					time.Sleep(time.Minute)
+					steps[step](cache)
+					synctest.Wait()
+
+					wantOwned := 0
+					if i == len(script)-1 { // the ninth read
+						wantOwned = len(hashes)
+					}
+					owned := cache.countOwned(hashes)
+					lastUsed := peer.BlockState(paging.BlockID{Namespace: peer.nsID, Hash: hashes[7]}).LastUsed
+					if idle := time.Now().Unix() - int64(lastUsed); owned != wantOwned || idle > 0 {
+						t.Fatalf("%s, evicted: %t: %d blocks are owned, and the owner's have been idle for %d s",
+							script[:i+1], isEvicted, owned, idle)
+					}
+					if isEvicted {
+						cache.fillWithOwnPrompts(100 * (1 + i))
+					}
+				}
+			})
+		}
+	}
+}
+
+// The owner hears of a hit on a borrowed copy once, for every kind of model and from any TP rank.
+func TestHitsOnBorrowedCopiesAreReported(t *testing.T) {
+	hashes := promptHashes(1, 16)
+	for name, test := range map[string]struct {
+		layout string
+		ranks  []tier.FetchRequest
+		maxAge time.Duration
+	}{
+		"dense":          {"single", []tier.FetchRequest{{}}, 0},
+		"maximum age":    {"single", []tier.FetchRequest{{}}, time.Hour},
+		"windows":        {"hybrid", []tier.FetchRequest{{}}, 0},
+		"two ranks":      {"ranks", []tier.FetchRequest{{Parts: paging.PartsOf(0)}, {Parts: paging.PartsOf(1)}}, 0},
+		"without rank 0": {"ranks", []tier.FetchRequest{{Parts: paging.PartsOf(1)}}, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ns := testNamespaces()[test.layout]
+			peer := &fakePeer{testCache: openCache(t, ns, 8*mib, tier.Config{})}
+			quotas := map[string]tier.Quota{ns.Tenant: {MaxAge: test.maxAge}}
+			cache := openCache(t, ns, 8*mib, tier.Config{Peers: peer, Quotas: quotas})
+			peer.putPrefix(hashes)
+
+			for request := range int64(3) {
+				time.Sleep(time.Minute)
+				for _, req := range test.ranks {
+					req.Hashes = hashes
+					cache.fetch(t.Context(), req).Release()
+				}
+				synctest.Wait()
+
+				// The first request reads from the owner, which needs no report.
+				if got, want := peer.askedBlocks.Load(), request*int64(len(hashes)); got != want {
+					t.Errorf("%s: after %d hits, %d blocks were reported, want %d", name, request, got, want)
+				}
+			}
+		})
+	}
+}
+
+// A client that streams its pages first asks which blocks the node has, and does not save those.
+func TestExistenceCheckDoesNotRelyOnABorrowedCopy(t *testing.T) {
+	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 1)
+		peer.putPrefix(hashes)
+		cache.fetchPrefixLen(hashes)
+		for mode, want := range map[tier.Mode]paging.Tier{tier.ModePrefix: paging.TierRAM, tier.ModeSet: paging.TierRemote} {
+			got, err := cache.Lookup(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, Mode: mode, SkipHitStats: true})
+			if err != nil || got.Tiers[0] != want {
+				t.Errorf("mode %d: got %v, want %v; error: %v", mode, got.Tiers, want, err)
+			}
+		}
+	})
+}
+
+// A save adds pages to a borrowed copy. Making room for the rest of the save must not evict the pages that it had.
+func TestSaveKeepsTheBorrowedPagesThatItCompletes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ns := testNamespaces()["ranks"]
+		peer := &fakePeer{testCache: openCache(t, ns, 8*mib, tier.Config{})}
+		cache := openCache(t, ns, 2*mib, tier.Config{Peers: peer})
+		for id := range 64 {
+			cache.putPrefix(promptHashes(100+id, 8))
+		}
+
+		hashes := promptHashes(1, 8)
+		peer.putPrefix(hashes[:1])
+		cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:1], Parts: paging.PartsOf(0)}).Release()
+		_, _ = peer.Drop(peer.nsID, hashes)
+		cache.putPrefix(hashes)
+		if got := cache.fetchPrefixLen(hashes); got != len(hashes) {
+			t.Errorf("%d of the %d saved blocks hit", got, len(hashes))
+		}
+	})
 }
 
 // serveToPeer lets a peer read blocks.
@@ -209,17 +347,11 @@ func TestBorrowedBlocksAreEvictedFirst(t *testing.T) {
 		before := cache.countOwned(own)
 		const window = 4
 		for id := range 32 {
-			peer.putPrefix(promptHashes(200+id, 4*window))
-			cache.readInWindows(promptHashes(200+id, 4*window))
+			peer.putPrefix(promptHashes(200+id, 16*window))
+			cache.readInWindows(promptHashes(200+id, 16*window))
 		}
 		if lost := before - cache.countOwned(own); lost != window {
 			t.Errorf("%d own blocks were evicted, want %d", lost, window)
-		}
-
-		// Blocks that were used this recently would otherwise make a prefetch fail.
-		peer.putPrefix(promptHashes(8, 4))
-		if handle := cache.prefetchAll(promptHashes(8, 4)); handle.AdmittedBlocks != 4 {
-			t.Errorf("a prefetch of 4 blocks admitted %d", handle.AdmittedBlocks)
 		}
 
 		// However long they have been idle, a prefetch does not replace last copies with borrowed ones.
@@ -232,16 +364,42 @@ func TestBorrowedBlocksAreEvictedFirst(t *testing.T) {
 	})
 }
 
-// Windows are small only where a large one would displace last copies, and never for a long load.
+// The borrowed blocks that fill a decode node give way to prefetches, but only beyond the node's reserve.
+func TestPrefetchReplacesBorrowedBlocks(t *testing.T) {
+	const reserve = borrowerBlocks / 16
+	for _, beyondReserve := range []int{0, 8, 32} {
+		withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			stale, wanted := promptHashes(1, reserve+beyondReserve), promptHashes(2, 32)
+			own := promptHashes(3, borrowerBlocks-len(stale))
+			cache.putPrefix(own)
+			peer.putPrefix(stale)
+			peer.putPrefix(wanted)
+			cache.fetchPrefixLen(stale)
+
+			time.Sleep(time.Minute)
+			before := cache.countOwned(own)
+			admitted := cache.prefetchAll(wanted).AdmittedBlocks
+			lost := before - cache.countOwned(own)
+			isAboutRight := beyondReserve-1 <= admitted && admitted <= beyondReserve+1
+			if !isAboutRight || lost > 0 {
+				t.Errorf("with %d blocks beyond the reserve, %d were admitted and %d own blocks evicted",
+					beyondReserve, admitted, lost)
+			}
+		})
+	}
+}
+
+// Windows are small only on a node without disks, and a load has at most sixteen.
 func TestWindowsOfBorrowedBlocks(t *testing.T) {
 	for name, test := range map[string]struct {
 		hasDisk, isFull     bool
 		blocks, wantWindows int
 	}{
-		"free RAM":              {false, false, borrowerBlocks / 8, 1},
-		"full RAM":              {false, true, borrowerBlocks / 8, 4},
-		"full RAM, a long load": {false, true, 2 * borrowerBlocks, 16},
-		"full RAM, a disk":      {true, true, borrowerBlocks / 8, 1},
+		"free RAM":               {false, false, borrowerBlocks / 8, 16},
+		"full RAM":               {false, true, borrowerBlocks / 8, 16},
+		"full RAM, a short load": {false, true, 3, 3},
+		"full RAM, a long load":  {false, true, 2 * borrowerBlocks, 16},
+		"full RAM, a disk":       {true, true, borrowerBlocks / 8, 1},
 	} {
 		withBorrower(t, tier.Config{}, test.hasDisk, func(t *testing.T, cache *testCache, peer *fakePeer) {
 			if test.isFull {
@@ -579,11 +737,7 @@ func TestTPRanksBorrowOnce(t *testing.T) {
 				hashes := promptHashes(1, 8)
 				peer.putPrefix(hashes)
 
-				// The second request adopts a copy that has lasted, and otherwise the eighth repeat does.
-				requests := 2
-				if evicts {
-					requests = 9
-				}
+				const requests = 9 // the eighth repeat adopts the blocks
 				for request := range requests {
 					want := 0
 					if request == requests-1 {

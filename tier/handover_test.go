@@ -46,7 +46,7 @@ func TestHandoverOutlivesItsWrite(t *testing.T) {
 		"low priority":       {fill: fillWithPriority, blocks: 64},
 		"low priority, disk": {fill: fillWithPriority, blocks: 64, diskBytes: 8 * mib},
 		"low value":          {fill: fillWithPriority, blocks: 64, retention: &lowValue},
-		"other policy":       {fill: fillWithPriority, blocks: 64, policy: "lru_rev"},
+		"other policy":       {fill: fillWithPriority, blocks: 64, policy: "lru"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

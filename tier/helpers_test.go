@@ -175,6 +175,7 @@ func (cache *testCache) putWithTimeout(
 		Durable:    opt.Durable,
 
 		Parent:   cache.write.Parent,
+		Local:    cache.write.Local,
 		Handover: cache.write.Handover,
 		Engine:   cache.write.Engine,
 	})

@@ -46,10 +46,11 @@ import (
 //
 // # Save
 //
-// An engine writes blocks that the sender lacks, and that the directory lists on the receiver
-// (offersOfSave). The receiver answers as for duplicates, and counts the save as a use. The sender
-// tells the engine that the promised blocks exist, and stores all others. It makes the same offer,
-// only for the sake of the use, when an engine reports a hit in its own cache (reportUse).
+// An engine writes blocks that the sender lacks or has only borrowed, and that the directory lists on
+// the receiver (offersOfSave). The receiver answers as for duplicates, and counts the save as a use. The
+// sender tells the engine that the promised blocks exist, and stores all others. It makes the same offer,
+// only for the sake of the use, when an engine reports a hit in its own cache (reportUse), or reads
+// a borrowed copy again (reportBorrowedHitsLocked).
 //
 // # Pass
 //

@@ -23,6 +23,7 @@ import (
 type fakePeer struct {
 	*testCache
 	fetchedPages atomic.Int64
+	askedBlocks  atomic.Int64 // in offers of the kind OfferSave
 	// beforeRead, if set, runs before each page is copied. An error fails that page.
 	beforeRead func(ctx context.Context, p tier.RemotePage) error
 	// beforeLocate, if set, runs before each lookup.
@@ -52,6 +53,9 @@ func (*fakePeer) Forecast(context.Context, paging.NamespaceID, []paging.BlockHas
 
 // AskToKeep implements tier.Peers.
 func (peer *fakePeer) AskToKeep(_ context.Context, o tier.Offer) (hashes []paging.BlockHash) {
+	if o.Kind == tier.OfferSave {
+		peer.askedBlocks.Add(int64(len(o.Blocks)))
+	}
 	kept, _ := peer.Cluster().PromiseToKeep(&o, false /* winsTie */)
 	for i := range kept {
 		if kept[i] {
@@ -375,8 +379,9 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 		var wg sync.WaitGroup
 		wg.Go(func() { cache.fetchPrefixLen(hashes) })
 		synctest.Wait()
-		_, out, retry, err := cache.Reserve(t.Context(),
-			tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
+		save := tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)}
+		save.Local = true // or the node would leave the blocks to the peer
+		_, out, retry, err := cache.Reserve(t.Context(), save)
 		if err != nil || !allOutcomesAre(out, paging.OutcomeInFlight) || retry <= 0 {
 			t.Errorf("Reserve during a peer read = %v, %v, %v; want OutcomeInFlight and a retry delay", out, retry, err)
 		}

@@ -65,7 +65,8 @@ type PrefetchHandle struct {
 
 // Prefetch starts loading the longest available prefix and returns immediately. It only evicts blocks
 // of equal or lower priority that have been idle for ten seconds, and the HBM copies of earlier prefetches
-// that are not read in place. It returns the errors of Lookup, or paging.ErrExpired.
+// that are not read in place. On a node without disks, the blocks that it borrows from peers replace only other
+// borrowed blocks, and leave the reserve whole. It returns the errors of Lookup, or paging.ErrExpired.
 func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	if !req.Deadline.After(time.Now()) {
 		return nil, paging.ErrExpired

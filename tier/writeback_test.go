@@ -464,7 +464,7 @@ func TestHitsInRAMCountOnDisk(t *testing.T) {
 		disk := tiertest.NewMap(100 * pageBytes)
 		defer disk.Close()
 
-		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{DiskPolicy: "lru_rev"}, disk)
+		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{DiskPolicy: "lru"}, disk)
 		hot := promptHashes(1, 10)
 		cache.putDurable(hot)
 		cache.putOnDiskOnly(promptHashes(2, 40))

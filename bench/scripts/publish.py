@@ -567,7 +567,7 @@ def summary_table(r: Results) -> str:
         (
             f"Simulated hit rate on a conversation trace, {blocks:,} blocks",
             f"{r.hit_rates('default')[blocks]:.1%}",
-            f"LRU {r.hit_rates('lru_rev')[blocks]:.1%}, optimum {r.hit_rates('default', 'best_hit')[blocks]:.1%}",
+            f"LRU {r.hit_rates('lru')[blocks]:.1%}, optimum {r.hit_rates('default', 'best_hit')[blocks]:.1%}",
         ),
     )
     return format_table(("Measurement", "kvtier", "Baseline"), rows)
@@ -650,7 +650,7 @@ def plot_hit_rate(r: Results) -> Figure:
     for label, rates, color, style in (
         ("Offline optimum", r.hit_rates("default", "best_hit"), "black", ":"),
         ("kvtier's default policy", r.hit_rates("default"), KVTIER_COLOR, "-"),
-        ("LRU, tail first", r.hit_rates("lru_rev"), OTHER_COLOR, "-"),
+        ("LRU, tail first", r.hit_rates("lru"), OTHER_COLOR, "-"),
     ):
         axes.plot(list(rates), [100 * rate for rate in rates.values()], style, color=color, marker="o", label=label)
     axes.set(xscale="log", xlabel="Capacity in blocks of 512 tokens", ylabel="Block hit rate, %", ylim=(0, None))

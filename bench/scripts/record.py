@@ -37,7 +37,7 @@ UNTIMED_COMMANDS = (
     f"replay --trace {TRACE} --block-bytes 4KiB --ram 32MiB --nvme 0",
     *(
         f"policy --trace {TRACE} --policy {policy} --capacity {blocks}"
-        for policy in ("default", "lru_rev")
+        for policy in ("default", "lru")
         for blocks in (1000, 3000, 5859, 10000, 30000, 100000)
     ),
 )

@@ -9,6 +9,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // countListedOf returns how many of the blocks the directory lists for the node, once the claims are current.
@@ -67,6 +68,39 @@ func TestCopiesAdoptBorrowedBlocks(t *testing.T) {
 			if listed := target.countListedOf(hashes); err != nil || listed != len(hashes) {
 				t.Errorf("case %d: the directory lists %d of %d blocks; error: %v", id, listed, len(hashes), err)
 			}
+		}
+	})
+}
+
+// Queued requests repeat their prefetches. On a full node without disks, those must not use up the reserve, which the
+// pool would refill with last copies again and again.
+func TestPrefetchesFromAPeerDisplaceNothing(t *testing.T) {
+	t.Parallel()
+	sized := func(tc *testCluster) { tc.RAMMiB, tc.DiskMiB, tc.SpillBandwidth = 2, 0, 1<<30 }
+	withCluster(t, 2, sized, func(t *testing.T, tc *testCluster) {
+		owner, reader := tc.Nodes[0], tc.Nodes[1]
+		wanted := chain(1000, 0, 8*promptBlocks)
+		writePrompts(0, 40, reader)
+		owner.Write(wanted, 0, clustertest.Page)
+		time.Sleep(time.Minute) // a prefetch spares what was used lately
+		tc.waitForClaims()
+
+		ownedBytes := func() int64 {
+			return reader.Tiers.Metrics().ResidentBytes[tier.TierLabel{Tier: paging.TierRAM, Label: "owned"}]
+		}
+		before := ownedBytes()
+		for range 30 {
+			req := tier.PrefetchRequest{Namespace: tc.NamespaceID, Hashes: wanted, Deadline: time.Now().Add(time.Minute)}
+			if _, err := reader.Tiers.Prefetch(req); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(time.Second)
+		}
+		if lost := (before - ownedBytes()) / pageBytes; lost > 0 {
+			t.Errorf("the prefetches displaced %d of %d blocks", lost, before/pageBytes)
+		}
+		if got := reader.Read(wanted); got != len(wanted) {
+			t.Errorf("a fetch got %d of %d blocks", got, len(wanted))
 		}
 	})
 }

@@ -9,7 +9,7 @@ import (
 // when the clock wraps.
 func TestBackdatedBlockRanksByItsAge(t *testing.T) {
 	const local, start = 5000, math.MaxUint32 - 1000
-	for _, name := range []string{Default, "lru_rev"} {
+	for _, name := range []string{Default, "lru"} {
 		p, err := New(name, nil)
 		if err != nil {
 			t.Fatal(err)

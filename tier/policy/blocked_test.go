@@ -43,7 +43,7 @@ func TestVictimIsNeverBlocked(t *testing.T) {
 func TestOrderSurvivesBlocking(t *testing.T) {
 	const blocks = recheckLimit
 	for _, callUnblock := range []bool{false, true} {
-		p, err := New("lru_rev", nil)
+		p, err := New("lru", nil)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -14,17 +14,20 @@ const (
 
 	// WindowDivisor limits one window of a windowed fetch to this fraction of the tenant's RAM.
 	WindowDivisor = 8
-	// A window of borrowed blocks that would displace last copies shrinks to 1/borrowWindows of the prompt, but not
-	// below 1/minWindowDivisor of the tenant's RAM.
-	borrowWindows    = 4
-	minWindowDivisor = 128
+	// On a node without disks, a window of borrowed blocks shrinks to 1/borrowWindows of the prompt, but not below
+	// 1/minWindowDivisor of the tenant's RAM.
+	borrowWindows    = 16
+	minWindowDivisor = 256
 )
 
-// BorrowWindow returns the size of a window of borrowed blocks on a node without disks. room is the part of the
-// tenant's RAM that it can fill without losing a block.
-func BorrowWindow(promptBlocks, blockSize, room, ram int64) int64 {
+// BorrowWindow returns the size of a window of borrowed blocks on a node without disks. ram is the tenant's limit.
+//
+// The window does not grow into expendable space, because last copies would be evicted to replace that space. Nor
+// is it a fixed fraction of RAM, because each fetch plans all remaining blocks, so that the cost of a load grows with
+// the square of its windows. A prompt of up to twice the RAM takes at most borrowWindows of them.
+func BorrowWindow(promptBlocks, blockSize, ram int64) int64 {
 	partOfPrompt := (promptBlocks + borrowWindows - 1) / borrowWindows * blockSize
-	return min(ram/WindowDivisor, max(room, partOfPrompt, ram/minWindowDivisor))
+	return min(ram/WindowDivisor, max(partOfPrompt, ram/minWindowDivisor))
 }
 
 // BorrowHistory remembers the blocks that a tenant has borrowed lately. Its clock is the size borrowed, so

@@ -6,11 +6,10 @@
 // A Policy ranks the blocks of one tenant in one tier. The caller owns the index, the bytes and the
 // budget.
 //
-// Report each block of a request once, with Hit if it is resident and Insert if it is new, in the
-// order that HeadFirst specifies. A request's blocks form a chain from its head (the start of the
-// prompt) to its tail. A block should be evicted before the prefix that it depends on. The default
-// policy follows Blocks.Parent for that, and the others can take the tail first. Lookups, extra leases and transfers are
-// not accesses.
+// Report each block of a request once, with Hit if it is resident and Insert if it is new. A request's
+// blocks form a chain from its head (the start of the prompt) to its tail, and are reported in that
+// order. A block should be evicted before the prefix that it depends on, and the policies follow
+// Blocks.Parent for that. Lookups, extra leases and transfers are not accesses.
 //
 // To free space, call Victim, and call Evict once the block is gone. Victim does not remove
 // anything, so it keeps returning the same block unless the caller reports it as blocked, that is,
@@ -24,13 +23,13 @@
 //
 // # Policies
 //
-// "default" is a hit-density policy, described at type hitDensity. "lru" and "lru_rev" are specified in
-// testdata/README.md. They also use LRU within each non-zero priority. Package sim replays traces
-// against any of them.
+// "default" is a hit-density policy, described at type hitDensity. "lru" evicts the least recently
+// used end of a chain, as the default policy does in some of its modes. Both compare a sample of the
+// ends if there are many. Package sim replays traces against either.
 //
 // # Cost
 //
-// A block costs 32 bytes, 8 bytes of history, and 24 more with a TTL. The default policy adds
-// 4 bytes per chain and up to 800 KiB of fixed state. Hit does not allocate in steady state. Calls
+// A block costs 32 bytes, 8 bytes of history, and 24 more with a TTL. A chain adds 4 bytes,
+// and the default policy up to 800 KiB of fixed state. Hit does not allocate in steady state. Calls
 // take constant time, except for TTLs (logarithmic).
 package policy

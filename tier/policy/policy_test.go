@@ -180,7 +180,7 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 			t.Fatalf("Len %d, Used %d; want %d, %d",
 				policy.Len(), policy.Used(), len(reference.weight), reference.used())
 		}
-		if o, ok := policy.order.(*hitDensity); ok && o.resident != len(reference.weight) {
+		if o := policy.order; o.resident != len(reference.weight) {
 			t.Fatalf("hitDensity counts %d resident blocks, want %d", o.resident, len(reference.weight))
 		}
 	}
@@ -191,10 +191,10 @@ func TestLRUOrder(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	r := rand.New(rand.NewPCG(seed, 0))
-	p := newPolicy(t, "lru_rev")
+	p := newPolicy(t, "lru")
 	var want []ID
 	for range 5000 {
-		id := ID(r.IntN(100))
+		id := ID(r.IntN(minDraws)) // with more, it compares only a sample
 		i := slices.Index(want, id)
 		switch {
 		case i < 0:
@@ -226,7 +226,7 @@ func evictAll(p *Policy, now int64) (order []ID) {
 	}
 }
 
-// Blocks are evicted by priority. Expired blocks join priority 0 as its newest members.
+// Blocks are evicted by priority. Expired blocks join priority 0, and keep their last use.
 func TestPriorityAndTTL(t *testing.T) {
 	forEachPolicy(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name)
@@ -243,8 +243,8 @@ func TestPriorityAndTTL(t *testing.T) {
 		// priority 0.
 		p.Retain(6, 70, 0)
 		got := evictAll(p, 30)
-		if name == "lru_rev" {
-			if want := []ID{1, 7, 4, 3, 0, 5, 6, 2}; !slices.Equal(got, want) {
+		if name == "lru" {
+			if want := []ID{1, 3, 4, 7, 0, 5, 6, 2}; !slices.Equal(got, want) {
 				t.Errorf("evicted %v, want %v", got, want)
 			}
 		}

@@ -21,9 +21,6 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-// servedPolicies are the eviction policies that a node offers. The others are for the simulator.
-var servedPolicies = []string{policy.Default, "lru"}
-
 // Origins of a value, as shown by --print-config.
 const (
 	originDefault = "default"
@@ -101,8 +98,8 @@ func (c *Config) validateLoaded() []error {
 	if err := level.UnmarshalText([]byte(c.LogLevel)); err != nil {
 		errs = append(errs, fmt.Errorf("log-level: %q: want debug, info, warn or error", c.LogLevel))
 	}
-	if !slices.Contains(servedPolicies, c.Policy) {
-		errs = append(errs, fmt.Errorf("policy: %q: want one of %s", c.Policy, strings.Join(servedPolicies, ", ")))
+	if !slices.Contains(policy.Names(), c.Policy) {
+		errs = append(errs, fmt.Errorf("policy: %q: want one of %s", c.Policy, strings.Join(policy.Names(), ", ")))
 	}
 	if strings.Contains(c.Dir, ",") {
 		errs = append(errs, fmt.Errorf("dir: %q: want one directory; use nvme-dir for several disks", c.Dir))

@@ -196,7 +196,7 @@ func TestConfigErrors(t *testing.T) {
 			want: []string{"nvme-dir", "invalid item"}},
 		{name: "read depth too high", args: []string{"--nvme-read-depth", "999"},
 			want: []string{"nvme-read-depth: 999"}},
-		{name: "unknown policy", args: []string{"--policy", "lru_rev"}, want: []string{`policy: "lru_rev": want one of`}},
+		{name: "unknown policy", args: []string{"--policy", "clock"}, want: []string{`policy: "clock": want one of`}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			l := Loader{Env: c.env, Flags: parsedFlags(t, c.args...)}

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // tenantsKey is the only setting that has no flag. It can be set only in the file.
@@ -176,7 +177,7 @@ func (c *Config) Settings() (all []Setting) {
 	f.DurationVar(&c.ClaimsGrace, "claims-grace", c.ClaimsGrace,
 		"how long the directory keeps the block locations of a node that is down")
 	f.DurationVar(&c.ShutdownTimeout, "shutdown-timeout", c.ShutdownTimeout, "time limit for a graceful shutdown")
-	f.StringVar(&c.Policy, "policy", c.Policy, "eviction `policy`: "+strings.Join(servedPolicies, ", "))
+	f.StringVar(&c.Policy, "policy", c.Policy, "eviction `policy`: "+strings.Join(policy.Names(), ", "))
 	f.StringVar(&c.FDSocket, "fd-socket", c.FDSocket,
 		"`path` of the socket that passes memory descriptors (default: kvtier-fd.sock next to --socket)")
 

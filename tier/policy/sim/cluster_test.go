@@ -40,7 +40,7 @@ func TestClusterWithUnlimitedCapacity(t *testing.T) {
 	}
 
 	c := Cluster{Nodes: 7, Route: func(i int) int { return i % 7 }, Source: firstHolder}
-	got, err := ReplayCluster("lru_rev", 1<<40, tr, c)
+	got, err := ReplayCluster("lru", 1<<40, tr, c)
 	if err != nil || got.Result != want || got.LocalHits+got.RemoteHits != want.Hits || got.RemoteHits == 0 ||
 		got.Evicted != 0 {
 		t.Errorf("with a directory: %+v, want %+v (%v)", got, want, err)
@@ -48,7 +48,7 @@ func TestClusterWithUnlimitedCapacity(t *testing.T) {
 
 	// Without a directory, the hits equal the sum of separate replays of each node's requests.
 	c.Source = nil
-	isolated, err := ReplayCluster("lru_rev", 1<<40, tr, c)
+	isolated, err := ReplayCluster("lru", 1<<40, tr, c)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -59,7 +59,7 @@ func TestClusterWithUnlimitedCapacity(t *testing.T) {
 		for i := node; i < len(tr.Requests); i += 7 {
 			nodeTrace.Requests = append(nodeTrace.Requests, tr.Requests[i])
 		}
-		r, err := Replay("lru_rev", 1<<40, nodeTrace)
+		r, err := Replay("lru", 1<<40, nodeTrace)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -77,21 +77,21 @@ func TestClusterByHand(t *testing.T) {
 	tr := Trace{BlockTokens: 1, Requests: []Request{
 		{InputTokens: 2, Blocks: []uint64{1, 2}}, // node 0 stores 1 and 2
 		{InputTokens: 3, Blocks: []uint64{1, 2, 3}},
-		{InputTokens: 1, Blocks: []uint64{4}}, // evicts 2 from node 0, where request 1 touched it before block 1
+		{InputTokens: 1, Blocks: []uint64{4}}, // evicts 2 from node 0, where it ends the older chain
 		{InputTokens: 2, Blocks: []uint64{1, 2}},
 	}}
 
 	nodeOf := []int{0, 1, 0, 0}
-	got, err := ReplayCluster("lru_rev", 2, tr,
+	got, err := ReplayCluster("lru", 2, tr,
 		Cluster{Nodes: 2, Route: func(i int) int { return nodeOf[i] }, Source: firstHolder})
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	// Request 1 borrows 1 and 2 from node 0. Request 3 has 1 locally and misses 2, because node 1 does not list its
-	// borrowed copy. Node 0 evicts 2, 1 and 4.
-	if got.Hits != 3 || got.LocalHits != 1 || got.RemoteHits != 2 || got.Evicted != 3 || got.Blocks != 8 {
-		t.Errorf("got %+v, want 1 local and 2 remote hits, 3 evictions and 8 blocks", got)
+	// borrowed copy. Node 0 evicts 2 and 4.
+	if got.Hits != 3 || got.LocalHits != 1 || got.RemoteHits != 2 || got.Evicted != 2 || got.Blocks != 8 {
+		t.Errorf("got %+v, want 1 local and 2 remote hits, 2 evictions and 8 blocks", got)
 	}
 }
 

@@ -49,25 +49,30 @@ type goldenResult struct {
 	Subblock *float64 `json:"token_hit_subblock"`
 }
 
-func (want goldenResult) compare(t *testing.T, r Result) {
+// lruTolerance is how far a hit rate of the policy "lru", which compares only a sample of the chains' ends, may be
+// from that of an exact LRU.
+const lruTolerance = 0.00025
+
+// compare checks the counts exactly, and the rates within a tolerance.
+func (want goldenResult) compare(t *testing.T, r Result, tolerance float64) {
 	t.Helper()
-	compare(t, "requests", want.Requests, r.Requests)
-	compare(t, "blocks", want.Blocks, r.Blocks)
-	compare(t, "evicted", want.Evicted, r.Evicted)
-	compare(t, "hit", want.Hit, Rate(r.Hits, r.Blocks))
-	compare(t, "any", want.Any, Rate(r.CachedBlocks, r.Blocks))
-	compare(t, "token_hit", want.Token, Rate(r.HitTokens, r.InputTokens))
-	compare(t, "token_hit_subblock", want.Subblock, Rate(r.SubblockTokens, r.InputTokens))
+	compare(t, "requests", want.Requests, r.Requests, 0)
+	compare(t, "blocks", want.Blocks, r.Blocks, 0)
+	compare(t, "evicted", want.Evicted, r.Evicted, 0)
+	compare(t, "hit", want.Hit, Rate(r.Hits, r.Blocks), tolerance)
+	compare(t, "any", want.Any, Rate(r.CachedBlocks, r.Blocks), tolerance)
+	compare(t, "token_hit", want.Token, Rate(r.HitTokens, r.InputTokens), tolerance)
+	compare(t, "token_hit_subblock", want.Subblock, Rate(r.SubblockTokens, r.InputTokens), tolerance)
 }
 
-func compare[T comparable](t *testing.T, name string, want *T, got T) {
+func compare[T int64 | float64](t *testing.T, name string, want *T, got, tolerance T) {
 	t.Helper()
-	if want != nil && *want != got {
+	if want != nil && max(*want-got, got-*want) > tolerance {
 		t.Errorf("%s = %v, want %v", name, got, *want)
 	}
 }
 
-// TestGolden checks every entry of golden.json exactly. Race builds are ten times slower and skip
+// TestGolden checks every entry of golden.json. Race builds are ten times slower and skip
 // the long trace.
 func TestGolden(t *testing.T) {
 	data, err := os.ReadFile(filepath.Join("..", "testdata", "golden.json"))
@@ -117,8 +122,8 @@ func TestGolden(t *testing.T) {
 	entries += checkGoldenTrace(t, conversationTrace, fullTrace)
 
 	// Guard against silently skipped entries. Each trace has one for unlimited capacity. The two
-	// short traces have 3 policies at 2 capacities, and the long one has 3 policies per capacity.
-	if want := 2*(1+2*3) + 1 + 3*len(fullTrace.Capacity); entries != want {
+	// short traces have 2 policies at 2 capacities, and the long one has 2 policies per capacity.
+	if want := 2*(1+2*2) + 1 + 2*len(fullTrace.Capacity); entries != want {
 		t.Errorf("compared %d entries, want %d", entries, want)
 	}
 }
@@ -140,7 +145,7 @@ func checkGoldenTrace(t *testing.T, file string, g goldenTrace) int {
 		if err != nil {
 			t.Fatal(err)
 		}
-		g.Infinite.compare(t, r)
+		g.Infinite.compare(t, r, 0)
 	})
 
 	entries := 1
@@ -155,14 +160,14 @@ func checkGoldenTrace(t *testing.T, file string, g goldenTrace) int {
 			t.Run(file+"/"+c+"/"+name, func(t *testing.T) {
 				t.Parallel()
 				if name == "belady" {
-					want.compare(t, Optimal(capacity, tr))
+					want.compare(t, Optimal(capacity, tr), 0)
 					return
 				}
 				r, err := Replay(name, capacity, tr)
 				if err != nil {
 					t.Fatal(err)
 				}
-				want.compare(t, r)
+				want.compare(t, r, lruTolerance)
 			})
 		}
 	}

@@ -13,8 +13,6 @@ import (
 	"io"
 	"math"
 	"slices"
-
-	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // Request is one line of a trace in the JSON Lines format published by kvcache-ai/Mooncake.
@@ -328,9 +326,6 @@ func Replay(name string, capacity int64, t Trace) (Result, error) {
 
 		res.addRequest(&t, request, chain, hits, hits*t.BlockTokens)
 		for j := range chain {
-			if !policy.HeadFirst(name) {
-				j = len(chain) - 1 - j
-			}
 			c.access(chain, j, &plainDetails.Sizes, false /* followsBorrowed */)
 		}
 	}

@@ -24,13 +24,13 @@ func TestDefaultOnPublicTraces(t *testing.T) {
 			t.Run(fmt.Sprint(file, "/", capacity), func(t *testing.T) {
 				t.Parallel()
 				got := hitRate(t, "default", capacity, tr)
-				lru := hitRate(t, "lru_rev", capacity, tr)
-				t.Logf("default %.4f, lru_rev %.4f", got, lru)
+				lru := hitRate(t, "lru", capacity, tr)
+				t.Logf("default %.4f, lru %.4f", got, lru)
 				if got < want-.002 {
 					t.Errorf("hit rate %.4f, want %.4f", got, want)
 				}
 				if got < lru-.002 {
-					t.Errorf("hit rate %.4f, lru_rev has %.4f", got, lru)
+					t.Errorf("hit rate %.4f, lru has %.4f", got, lru)
 				}
 			})
 		}
@@ -53,9 +53,9 @@ func TestDefaultOnShortTraces(t *testing.T) {
 		tr := loadTrace(t, file)
 		for _, capacity := range []int64{100, 300, 500, 1000, 2000, 4000, 8000} {
 			got := hitRate(t, "default", capacity, tr)
-			lru := hitRate(t, "lru_rev", capacity, tr)
+			lru := hitRate(t, "lru", capacity, tr)
 			if got < lru-.01 {
-				t.Errorf("%s, %d blocks: hit rate %.4f, lru_rev has %.4f", file, capacity, got, lru)
+				t.Errorf("%s, %d blocks: hit rate %.4f, lru has %.4f", file, capacity, got, lru)
 			}
 		}
 	}
@@ -124,7 +124,7 @@ func TestReplayByHand(t *testing.T) {
 		{},
 	}}
 
-	got, err := Replay("lru_rev", 5, trace)
+	got, err := Replay("lru", 5, trace)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -151,16 +151,15 @@ func TestReplayByHand(t *testing.T) {
 	want = Result{
 		Requests:       4,
 		Blocks:         8,
-		Hits:           2,
-		CachedBlocks:   3,
+		Hits:           4,
+		CachedBlocks:   4,
 		InputTokens:    900,
-		HitTokens:      200,
-		SubblockTokens: 250,
-		Evicted:        3,
+		HitTokens:      200 + 200,
+		SubblockTokens: 250 + 200,
+		Evicted:        1,
 	}
 
-	// The second request hits blocks 1 and 2, and evicts 1. The third finds 2 cached, but that is
-	// no hit without 1. Inserting 1 then evicts 2, and inserting 2 evicts 4.
+	// The second request hits blocks 1 and 2, and loses its last block. So the third hits blocks 1 and 2 as well.
 	if got != want {
 		t.Errorf("3 blocks, full blocks only: %+v, want %+v", got, want)
 	}

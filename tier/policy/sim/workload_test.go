@@ -23,7 +23,7 @@ func shortChat() Trace {
 type fittedRates struct {
 	capacity       int64
 	publicLRU      float64 // on the public trace
-	lru, byDefault float64 // of lru_rev and of the default policy, on the workload with seed 1
+	lru, byDefault float64 // of lru and of the default policy, on the workload with seed 1
 }
 
 var fittedWorkloads = []struct {
@@ -59,7 +59,7 @@ func TestWorkloadHitRates(t *testing.T) {
 			for _, want := range w.rates {
 				lru, byDefault := hitRate(
 					t,
-					"lru_rev",
+					"lru",
 					want.capacity,
 					fixed,
 				), hitRate(
@@ -69,13 +69,13 @@ func TestWorkloadHitRates(t *testing.T) {
 					fixed,
 				)
 				if lru != want.lru || byDefault != want.byDefault {
-					t.Errorf("%d blocks: lru_rev hits %.4f and default %.4f, want %.4f and %.4f",
+					t.Errorf("%d blocks: lru hits %.4f and default %.4f, want %.4f and %.4f",
 						want.capacity, lru, byDefault, want.lru, want.byDefault)
 				}
-				for _, got := range []float64{lru, hitRate(t, "lru_rev", want.capacity, other)} {
+				for _, got := range []float64{lru, hitRate(t, "lru", want.capacity, other)} {
 					if math.Abs(got/want.publicLRU-1) > 0.2 {
 						t.Errorf(
-							"%d blocks: lru_rev hits %.4f, want within 20%% of %.4f",
+							"%d blocks: lru hits %.4f, want within 20%% of %.4f",
 							want.capacity,
 							got,
 							want.publicLRU,
@@ -97,8 +97,8 @@ func TestPublicLRUHitRates(t *testing.T) {
 			}
 			tr := loadTrace(t, w.publicTrace)
 			for _, want := range w.rates {
-				if got := hitRate(t, "lru_rev", want.capacity, tr); got != want.publicLRU {
-					t.Errorf("%d blocks: lru_rev hits %.4f, want %.4f", want.capacity, got, want.publicLRU)
+				if got := hitRate(t, "lru", want.capacity, tr); got != want.publicLRU {
+					t.Errorf("%d blocks: lru hits %.4f, want %.4f", want.capacity, got, want.publicLRU)
 				}
 			}
 		})
