@@ -521,6 +521,25 @@ func TestPeerReadTakesVictimsBack(t *testing.T) {
 	}
 }
 
+// A client that streams its pages leaves out the blocks that the node has, so its save is no hit on them. The save must
+// not evict that prefix, even if the node was giving it up.
+func TestSaveTakesItsPrefixBack(t *testing.T) {
+	withFullDisk(t, func(t *testing.T, cache *testCache) {
+		offers, _ := cache.Cluster().TakeVictims(mib, anyTenant)
+		cache.Cluster().EndOffer(offers[0].Blocks, false /* kept */)
+		prefix := promptHashes(0, 8)
+		if !slices.Contains(offers[0].Hashes(), prefix[7]) {
+			t.Fatal("the oldest prompt is no victim")
+		}
+
+		cache.write.Parent = prefix[7]
+		cache.put(promptHashesFrom(0, 8, 8), 8, allParts, tier.CommitOptions{Durable: true})
+		if !cache.isOnDisk(prefix) {
+			t.Error("the prefix was evicted")
+		}
+	})
+}
+
 // The borrowed blocks that fill a decode node do not keep it from taking spills.
 func TestBorrowedBlocksMakeRoomForSpills(t *testing.T) {
 	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {

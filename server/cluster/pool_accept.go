@@ -31,9 +31,9 @@ func (s peerService) OfferBlocks(
 		return nil, err
 	}
 
-	// A node that is leaving cannot keep a promise. A drain gets an error, because it would take a
-	// refusal as final, and might succeed although no peer was there to take its blocks.
-	if !n.isInPool() {
+	// A node that is leaving, or that must not serve pages, cannot keep a promise. A drain gets an error, because it
+	// would take a refusal as final, and might succeed although no peer was there to take its blocks.
+	if !n.isInPool() || n.cfg.CheckServing() != nil {
 		if kind == tier.OfferDrain {
 			return nil, fmt.Errorf("node %s is not in service: %w", n.cfg.Name, paging.ErrUnavailable)
 		}

@@ -131,6 +131,7 @@ func TestSaveStoresDespiteAClaim(t *testing.T) {
 			_, err := p.holder.Tiers.Drop(p.NamespaceID, p.req.Hashes)
 			p.check(err)
 		},
+		"fenced holder":   func(p *heldPrompt) { p.holder.Fence() },
 		"draining holder": func(p *heldPrompt) { p.markDraining(p.holder) },
 		"failed load": func(p *heldPrompt) {
 			p.Net.SetDelay(p.holder.Index, p.saver.Index, 50*time.Millisecond)
