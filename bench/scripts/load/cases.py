@@ -28,7 +28,12 @@ ENGINE_STAGING_BYTES = 32 * BLOCK_BYTES  # two steps
 RAM_BYTES = 1 << 40
 DISK_BYTES = 30 * 10**12
 
-PREFILL_RATE = 13_000  # tokens per second, of an engine
+PREFILL_RATE = 13_000  # tokens per second, of an engine, at the start of a prompt
+
+# The context at which a token's prefill costs twice as much. Llama-70B spends 140 GFLOP on its weights, and
+# 2.62 MFLOP on each earlier token.
+EQUAL_COST_TOKENS = 140e9 / 2.62e6
+
 STEP_TOKENS = 8192
 DECODE_RATE = 50  # tokens per second, of a request
 DECODE_STRIDE = 5  # the generated tokens that one step stands for, again to save CPU time
@@ -54,6 +59,7 @@ class Scenario:
     is_full: bool = False  # the last server's RAM is full of other prompts when the run starts
     fault: str = ""  # strikes the first server during the first load: "hung-disk" or "frozen-node"
     has_rival: bool = False  # another tenant on the last server reads from the first as much as it can
+    always_loads: bool = False  # kvtier takes the engine for so slow that it declines no hit
 
 
 @dataclass(frozen=True)
@@ -75,6 +81,25 @@ class Stream(Scenario):
     lengths: tuple[int, ...] = (LONG,)  # equally likely
     new_blocks: int = 2  # after each hit; they are computed and saved
     seconds: float = 180
+
+
+@dataclass(frozen=True)
+class AmongMisses(Scenario):
+    """Long hits at regular intervals, among short new prompts that arrive at random. Computing a hit stalls those."""
+
+    is_hybrid: bool = False
+    read_rate: float = 3 * GB  # one drive, from which a hit takes 14 s
+    hit_interval: int = 40
+    misses_per_second: float = 1  # of 4k tokens, which take a third of the GPUs' time
+    seconds: int = 170
+
+
+@dataclass(frozen=True)
+class BehindBatchJob(Scenario):
+    """Simultaneous hits of 32k tokens that each add 8k, and two seconds later a hit with a higher priority."""
+
+    is_hybrid: bool = False
+    hits: int = 60
 
 
 @dataclass(frozen=True)
@@ -104,6 +129,9 @@ HITS = {
     "slow-5-one-engine": Stream(engine_servers=(0,), read_rate=5 * GB, seconds=100),
     "slow-1-one-engine": Stream(engine_servers=(0,), read_rate=1 * GB, seconds=400),
     "slow-1-one-hit": Burst(hits=1, read_rate=1 * GB),
+    "costly-decline": AmongMisses(),
+    "costly-decline-always-load": AmongMisses(always_loads=True),
+    "urgent": BehindBatchJob(),
     "saves": replace(_MIXED, load=0.7, new_blocks=SHORT, writes_take_time=True),
     "peer-burst": replace(_FROM_PEER, is_on_disk=False),
     "peer-overloaded": replace(_MIXED, servers=2, engine_servers=(0, 1, 0, 1), load=1.5),
@@ -118,6 +146,8 @@ HITS |= {
     "sglang-burst-24": Burst(engine="sglang", hits=24),
     "sglang-slow-1": replace(HITS["slow-1-one-engine"], engine="sglang"),
     "sglang-slow-1-burst": Burst(engine="sglang", read_rate=1 * GB),
+    "sglang-costly-decline": AmongMisses(engine="sglang"),
+    "sglang-costly-decline-always-load": AmongMisses(engine="sglang", always_loads=True),
 }
 
 # These run without disks. The second ten hits queue for GPU memory, during which the node could prefetch them.

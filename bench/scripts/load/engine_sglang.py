@@ -68,6 +68,8 @@ class Engine:
         flags += [f"--max-total-tokens={cases.ENGINE_BLOCKS * BLOCK_TOKENS}"]
         flags += [f"--chunked-prefill-size={cases.STEP_TOKENS}", f"--swa-full-tokens-ratio={_WINDOW_RATIO}"]
         if connector is not None:
+            if scenario.always_loads:
+                connector = connector | {"prefill_rate": 1}
             flags += ["--enable-unified-cache-external-linker", "--unified-cache-external-linker-backend=dynamic"]
             flags += sglang_engine.linker_flags(**connector)
 
@@ -94,9 +96,9 @@ class Engine:
     def _launch(self, batch: Any) -> Callable[[], None]:
         """Queue a pass on the GPUs, and return a function that waits for its end."""
         if batch.forward_mode.is_extend():
-            seconds = gpus.step_seconds(batch.extend_num_tokens, 0)
+            seconds = gpus.step_seconds(zip(batch.prefix_lens, batch.extend_lens, strict=True), 0)
         else:
-            seconds = gpus.step_seconds(0, len(batch.reqs))
+            seconds = gpus.step_seconds((), len(batch.reqs))
         self._busy_until = max(self._busy_until, clock.now()) + seconds
         return partial(clock.sleep_until, self._busy_until)
 

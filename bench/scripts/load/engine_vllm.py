@@ -24,7 +24,7 @@ from kvtier.types import Layout
 from kvtier.vllm.saves import RequestSaveState
 from kvtier.vllm.worker import Worker
 from load import cases, clock, gpus
-from load.cases import BLOCK_TOKENS, PAGE_BYTES, RANKS, Scenario
+from load.cases import BLOCK_TOKENS, PAGE_BYTES, RANKS, BehindBatchJob, Scenario
 from load.workload import MAX_REPLY_TOKENS, Turn
 
 
@@ -84,6 +84,9 @@ class Engine(SimulatedEngine):
         blocks.HostCopier = partial(gpus.Copier, RANKS)
         Worker._check_copies = lambda *_: None
 
+        if connector is not None and scenario.always_loads:
+            connector["kv_connector_extra_config"]["kvtier.prefill_rate"] = 1
+
         head_size = PAGE_BYTES // BLOCK_TOKENS // 8  # a key and a value, in float32
         max_tokens = MAX_PROMPT_TOKENS + MAX_REPLY_TOKENS
         options = {
@@ -93,6 +96,7 @@ class Engine(SimulatedEngine):
             "num_gpu_blocks_override": cases.ENGINE_BLOCKS + 1,  # one is vLLM's null block
             "max_model_len": max_tokens,
             "max_num_seqs": 256,
+            "scheduling_policy": "priority" if isinstance(scenario, BehindBatchJob) else "fcfs",
             "max_num_batched_tokens": cases.STEP_TOKENS,
             "disable_hybrid_kv_cache_manager": False,
         }
@@ -110,7 +114,7 @@ class Engine(SimulatedEngine):
             worker.engine = self
 
     def submit(self, turn: Turn) -> Any:
-        return self.add(turn.prompt(), math.ceil(turn.reply_tokens / cases.DECODE_STRIDE))
+        return self.add(turn.prompt(), math.ceil(turn.reply_tokens / cases.DECODE_STRIDE), priority=turn.priority)
 
     def has_requests(self) -> bool:
         return self.scheduler.has_requests()
@@ -146,13 +150,16 @@ class Engine(SimulatedEngine):
 
     def compute(self, step: Any) -> None:
         """Wait until the GPUs would have finished a step. They hide the scheduler's CPU time, as in vLLM."""
-        scheduled = step.num_scheduled_tokens.items()
-        decodes = sum(tokens == 1 and self.requests[name].num_output_tokens > 0 for name, tokens in scheduled)
-        prefill_tokens = step.total_num_scheduled_tokens - decodes
-        self.prefill_tokens += prefill_tokens
+        chunks = [
+            (self.workers[-1].sequences[name].computed, tokens)
+            for name, tokens in step.num_scheduled_tokens.items()
+            if tokens > 1 or not self.requests[name].num_output_tokens
+        ]
+        decodes = len(step.num_scheduled_tokens) - len(chunks)
+        self.prefill_tokens += sum(tokens for _, tokens in chunks)
 
         if self.is_timed:
-            self._step_ended = self._step_began + gpus.step_seconds(prefill_tokens, decodes)
+            self._step_ended = self._step_began + gpus.step_seconds(chunks, decodes)
             clock.sleep_until(self._step_ended)
 
     @staticmethod

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable
 from typing import Any
 
 from kvtier._integration import blocks
@@ -12,8 +13,10 @@ from load import cases, clock
 TOLERATED_DELAY = 0.02
 
 
-def step_seconds(prefill_tokens: int, decodes: int) -> float:
-    """Return the time of a step in which, beside the prefill, so many requests decode."""
+def step_seconds(chunks: Iterable[tuple[int, int]], decodes: int) -> float:
+    """Return the time of a step in which so many requests decode. Each prefilled chunk has a position and a length."""
+    prefill_tokens = sum(tokens * (1 + (first + tokens / 2) / cases.EQUAL_COST_TOKENS) for first, tokens in chunks)
+
     # A small batch is limited by the GPUs' memory bandwidth, and a large one by their arithmetic.
     passes = cases.DECODE_STRIDE if decodes else 1
     return max(passes / cases.DECODE_RATE, (prefill_tokens + passes * decodes) / cases.PREFILL_RATE)

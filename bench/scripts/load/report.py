@@ -8,7 +8,7 @@ from typing import Any
 
 from results import format_table
 
-from load.cases import CASES, LATENCY_LIMITS, SCENARIOS, SYSTEMS, Agents
+from load.cases import CASES, LATENCY_LIMITS, SCENARIOS, SYSTEMS, Agents, BehindBatchJob
 
 Run = dict[str, Any]
 Runs = dict[str, Run]  # by case
@@ -111,7 +111,8 @@ def hits_table(runs: Runs) -> str:
 
         rows.append([f"`{name}`", *_compare(baseline, run, "ttft_mean", "ttft_p99"), *_counts(run)])
         if "ttft_straggler" in run:
-            rows.append(["The 8k hit behind it", *_compare(baseline, run, "ttft_straggler"), *[""] * len(_COUNTS)])
+            title = "The urgent hit" if isinstance(scenario, BehindBatchJob) else "The 8k hit behind it"
+            rows.append([title, *_compare(baseline, run, "ttft_straggler"), *[""] * len(_COUNTS)])
     return format_table(["Scenario", "No cache: mean / p99, s", "kvtier: mean / p99, s", "Ratio", *_COUNTS], rows)
 
 

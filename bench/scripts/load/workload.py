@@ -10,7 +10,20 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from load.cases import BLOCK_BYTES, BLOCK_TOKENS, DECODE_RATE, SHORT, Agents, Burst, Scenario, Stream
+from load.cases import (
+    BLOCK_BYTES,
+    BLOCK_TOKENS,
+    DECODE_RATE,
+    LONG,
+    MEDIUM,
+    SHORT,
+    Agents,
+    AmongMisses,
+    BehindBatchJob,
+    Burst,
+    Scenario,
+    Stream,
+)
 
 MAX_REPLY_TOKENS = 4096
 CONVERSATION_TOKENS = 4096  # requests that share this many belong to one conversation
@@ -28,6 +41,7 @@ class Turn:
     tail_tokens: int = 1  # after the last whole block
     reply_tokens: int = 1
     is_straggler: bool = False
+    priority: int = 0  # lower is more urgent
 
     def prompt(self) -> list[int]:
         """Return the token IDs."""
@@ -70,6 +84,21 @@ def _stream(scenario: Stream, ids: Iterator[int], rng: random.Random) -> list[Cl
 
     engines = itertools.cycle(range(len(scenario.engine_servers)))
     return [_hit(ids, next(engines), arrival, blocks, scenario.new_blocks) for arrival, blocks in sorted(arrivals)]
+
+
+def _among_misses(scenario: AmongMisses, ids: Iterator[int], rng: random.Random) -> list[Client]:
+    # The first hit finds the engine busy, and the last one has time to end while misses still arrive.
+    arrivals = range(10, scenario.seconds - 30, scenario.hit_interval)
+    clients = [_hit(ids, 0, arrival, LONG, new_blocks=2) for arrival in arrivals]
+    for _ in range(int(scenario.seconds * scenario.misses_per_second)):
+        miss = Turn(list(itertools.islice(ids, SHORT // 2)), rng.uniform(0, scenario.seconds), reply_tokens=25)
+        clients.append(Client(0, [miss], []))
+    return clients
+
+
+def _behind_batch_job(scenario: BehindBatchJob, ids: Iterator[int]) -> list[Client]:
+    job = [_hit(ids, 0, 0, MEDIUM, new_blocks=SHORT, priority=1) for _ in range(scenario.hits)]
+    return [*job, _hit(ids, 0, 2, MEDIUM, is_straggler=True)]
 
 
 def _reply_tokens(row: Row) -> int:
@@ -141,4 +170,8 @@ def build(scenario: Scenario, seed: int, trace: list[Row]) -> list[Client]:
         return _burst(scenario, ids)
     if isinstance(scenario, Stream):
         return _stream(scenario, ids, rng)
+    if isinstance(scenario, AmongMisses):
+        return _among_misses(scenario, ids, rng)
+    if isinstance(scenario, BehindBatchJob):
+        return _behind_batch_job(scenario, ids)
     return _agents(scenario, ids, rng, trace)

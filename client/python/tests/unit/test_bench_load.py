@@ -35,6 +35,12 @@ def test_a_stream_offers_its_load_in_distinct_hits(name: str) -> None:
     assert len(requested - stored) == len(clients) * scenario.new_blocks
 
 
+def test_long_hits_arrive_among_misses() -> None:
+    clients = workload.build(cases.HITS["costly-decline"], 1, [])
+    assert [client.turns[0].pause for client in clients if client.history] == [10, 50, 90, 130]
+    assert [len(client.turns[0].blocks) for client in clients if not client.history] == [8] * 170
+
+
 def test_agents_resume_conversations_of_their_own() -> None:
     agents = workload.build(cases.Agents(agents=3), 1, TRACE)
     assert [agent.engine for agent in agents] == [0, 1, 2]
