@@ -108,9 +108,10 @@ test-vllm-releases: build $(PINNED)/ready ## Check each supported vLLM release's
 # that every operation has succeeded.
 SEEDS ?= 0-29
 
-test-engine-traffic: build $(PINNED)/ready ## Test vLLM's admission, stalls, shared loads, windows, status and batching, and random traffic from SEEDS
+test-engine-traffic: build $(PINNED)/ready ## Test vLLM's admission, stalls, shared loads, windows, status and batching, and random and differential traffic from SEEDS
 	KVTIER_SEEDS=$(SEEDS) $(call wheel-pytest,$(PINNED)) -rfx \
-		$(addprefix client/python/tests/engines/vllm/engine_vllm_,admission.py stalls.py shared_loads.py windows.py status.py batching.py random.py)
+		$(addprefix client/python/tests/engines/vllm/engine_vllm_,admission.py stalls.py shared_loads.py windows.py status.py batching.py \
+			unserved.py differential.py random.py)
 
 test-capacity: build $(PINNED)/ready ## Compare trace record and capacity with the prefill of vLLM's schedulers on three nodes
 	$(call wheel-pytest,$(PINNED)) client/python/tests/engines/vllm/engine_vllm_capacity.py

@@ -16,7 +16,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvtier._integration.admission import MIN_WAIT, max_wait, new_load_key
+from kvtier._integration.admission import MIN_WAIT, max_wait, new_load_key, prefill_work
 from kvtier._integration.logs import log_failure
 from kvtier._integration.prefill import PrefillRate
 from kvtier.client import Client
@@ -72,6 +72,7 @@ class Attempt:
     """A request's way to one load. After a preemption or a change of its hit, the request makes a new attempt."""
 
     request: Request
+    rank: int  # lower for a more urgent request
     arrival: float = field(default_factory=time.time)
 
     # Written by the scheduler thread.
@@ -97,6 +98,11 @@ class Attempt:
         decision = self.decision
         return decision.end if decision is not None and decision.is_declined and not self.must_load else None
 
+    @property
+    def is_reading(self) -> bool:
+        """Whether the node has admitted its load, and that has not ended."""
+        return self.decision is not None and self.limit is None and not self.has_ended
+
 
 class Admitter:
     """One engine's decisions. The scheduler thread calls it, except for `decide_early`."""
@@ -109,23 +115,37 @@ class Admitter:
         block_tokens: int,
         metrics: Metrics,
         discard_after: float,
+        has_priorities: bool,
     ) -> None:
-        """discard_after is the seconds after which an incomplete load is discarded as a whole, or infinity."""
+        """Start without requests.
+
+        discard_after is the seconds after which an incomplete load is discarded as a whole, or infinity.
+        has_priorities says whether vLLM schedules by priority. Otherwise it ignores a request's priority.
+        """
+        self._has_priorities = has_priorities
         self._discard_after = discard_after
         self._client = client
         self._thread = thread
         self._prefill = prefill
         self._block_tokens = block_tokens
         self._metrics = metrics
-        self._lock = threading.Lock()  # for changes of _attempts, and for each one's key, needs_end and has_ended
+        self._lock = threading.Lock()  # for changes of the attempts, and each one's key, needs_end and has_ended
         self._attempts: dict[str, Attempt] = {}  # each request's latest, in order of arrival
+        self._open_loads: dict[Attempt, LoadKey] = {}  # whose keys the node may know
         self._undecided: list[SlowHit] = []  # that vLLM has skipped in the step that it is scheduling
+
+    def rank(self, request: Request) -> int:
+        """Return a number that is lower if vLLM serves the request earlier, whenever it has arrived."""
+        return int(request.priority) if self._has_priorities else 0
 
     def attempt(self, request: Request) -> Attempt:
         """Return a request's attempt, and begin one if it has none that is open."""
         attempt = self._attempts.get(request.request_id)
         if attempt is None or attempt.has_ended:
-            attempt = Attempt(request) if attempt is None else Attempt(request, attempt.arrival, attempt.handover_end)
+            earlier = attempt
+            attempt = Attempt(request, self.rank(request))
+            if earlier is not None:
+                attempt.arrival, attempt.handover_end = earlier.arrival, earlier.handover_end
             with self._lock:
                 self._attempts[request.request_id] = attempt
         return attempt
@@ -181,8 +201,8 @@ class Admitter:
     def end_step(self) -> None:
         self._undecided.clear()
 
-    def on_allocated(self, request: Request, loaded_tokens: int) -> LoadKey | None:
-        """Count the decision that vLLM has acted on. Returns the key of the load, if there is one."""
+    def on_allocated(self, request: Request, first_token: int, loaded_tokens: int) -> LoadKey | None:
+        """Count the decision that vLLM has acted on. Returns the key of the load from first_token, if there is one."""
         attempt = self.attempt(request)
         attempt.is_allocated = True
         if attempt.declined_blocks:
@@ -197,7 +217,7 @@ class Admitter:
 
         # A hit in memory gets a key too, because the node may evict its pages before the workers fetch them.
         with self._lock:
-            return self._key_locked(attempt, loaded_tokens)
+            return self._key_locked(attempt, prefill_work(first_token, first_token + loaded_tokens))
 
     def end(self, request: Request) -> None:
         """End a request's attempt, and free its place on the node in the background. Idempotent."""
@@ -206,6 +226,7 @@ class Admitter:
             if attempt is None or attempt.has_ended:
                 return
             attempt.has_ended = True
+            self._open_loads.pop(attempt, None)
         if attempt.needs_end and attempt.key is not None:
             self._thread.submit(self._client.end_load, attempt.key)
 
@@ -214,9 +235,11 @@ class Admitter:
         with self._lock:
             self._attempts.pop(request.request_id, None)
 
-    def _key_locked(self, attempt: Attempt, tokens: int) -> LoadKey:
+    def _key_locked(self, attempt: Attempt, work: float) -> LoadKey:
         if attempt.key is None:
-            attempt.key = new_load_key(attempt.arrival, tokens / self._prefill.for_ordering)
+            open_loads = self._open_loads.items() if self._has_priorities else ()
+            ranked = ((other.rank, key) for other, key in open_loads)
+            attempt.key = new_load_key(attempt.arrival, work / self._prefill.for_ordering, attempt.rank, ranked)
         return attempt.key
 
     # On the prefetch thread. It reads the requests' counters while vLLM changes them, which an estimate can tolerate.
@@ -238,7 +261,7 @@ class Admitter:
         with self._lock:
             if attempt.decision is not None or attempt.has_ended:
                 return
-            key = self._key_locked(attempt, hit.blocks * self._block_tokens)
+            key = self._open_loads[attempt] = self._key_locked(attempt, self._work_of(hit))
             attempt.needs_end = True
 
         try:
@@ -254,13 +277,16 @@ class Admitter:
         if is_certain or not self._prefill.is_known:
             return 0
         ahead = self._ahead_of(attempt)
-        queued_tokens = sum(map(self._tokens_to_compute, ahead))
-        loads = sum(other.decision is not None and other.limit is None and not other.has_ended for other in ahead)
         rate = self._prefill.tokens_per_second
-        worthwhile_wait = max_wait(hit.blocks * self._block_tokens / rate, queued_tokens / rate, loads)
+        queued_prefill = sum(map(self._remaining_work, ahead)) / rate
+
+        at_least_as_urgent = [other for other in ahead if other.rank <= attempt.rank]
+        loads = sum(other.is_reading for other in at_least_as_urgent)
+        replies = sum(other.request.num_output_tokens > 0 for other in at_least_as_urgent)
+        worthwhile_wait = max_wait(self._work_of(hit) / rate, queued_prefill, loads, replies)
 
         # A load that runs into its timeout only wastes reads. A prefetch has a head start while the request is queued.
-        head_start = queued_tokens / rate if attempt.asked_at is None else 0
+        head_start = queued_prefill if attempt.asked_at is None else 0
         slow_share = (hit.end - hit.first_slow) / hit.blocks  # the node allows only this share of the wait
         possible_wait = (head_start + self._discard_after) / slow_share
         return min(worthwhile_wait, max(possible_wait, MIN_WAIT))
@@ -273,15 +299,25 @@ class Admitter:
         ahead = []
         is_earlier = True
         for other in attempts:
-            is_settled = other.is_allocated or other.decision is not None
             if other.request is attempt.request:
                 is_earlier = False
-            elif is_earlier or is_settled or other.request.priority < attempt.request.priority:
+                continue
+
+            if other.rank > attempt.rank:
+                # vLLM serves a less urgent request first only if it has its blocks and nothing left to load.
+                is_ahead = other.has_ended and other.request.num_computed_tokens > 0
+            else:
+                is_settled = other.is_allocated or other.decision is not None
+                is_ahead = is_earlier or is_settled or other.rank < attempt.rank
+            if is_ahead:
                 ahead.append(other)
         return ahead
 
-    def _tokens_to_compute(self, attempt: Attempt) -> int:
+    def _work_of(self, hit: SlowHit) -> float:
+        return prefill_work(hit.first * self._block_tokens, hit.end * self._block_tokens)
+
+    def _remaining_work(self, attempt: Attempt) -> float:
         request = attempt.request
         cached_blocks = attempt.hit_end if attempt.limit is None else attempt.limit
         computed = request.num_computed_tokens - request.num_in_flight_tokens  # includes a running load
-        return max(int(request.num_tokens - (computed if computed > 0 else cached_blocks * self._block_tokens)), 0)
+        return prefill_work(computed if computed > 0 else cached_blocks * self._block_tokens, request.num_tokens)

@@ -102,6 +102,13 @@ def hash_lookahead(vllm_config: VllmConfig) -> int:
     return int(getattr(vllm_config, "num_hash_lookahead_tokens", 0))
 
 
+def refuses_hits(request: Request) -> bool:
+    """Return whether vLLM would discard a connector's hit, as for a request that wants its prompt's logprobs."""
+    if hasattr(request, "skip_reading_external_kv"):  # it also covers a request whose load has failed
+        return bool(request.skip_reading_external_kv)
+    return bool(getattr(request, "skip_reading_prefix_cache", False))
+
+
 def hashes_cover_drafts() -> bool:
     """Return whether a block's hash covers every token on which a draft's entries in it depend."""
     return current() >= (0, 33)

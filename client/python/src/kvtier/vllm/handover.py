@@ -20,11 +20,13 @@ REMOTE_DECODE = "do_remote_decode"
 REMOTE_PREFILL = "do_remote_prefill"
 REMOTE_CACHED_TOKENS = "remote_prefill_cached_tokens"
 
+_OWN_NAME = "KvtierConnector"
+
 # Connectors that never return REMOTE_PREFILL.
 _CACHE_CONNECTORS = {
     *("OffloadingConnector", "SimpleCPUOffloadConnector", "LMCacheConnectorV1", "LMCacheMPConnector"),
     *("MooncakeStoreConnector", "UMBPStoreConnector", "FlexKVConnectorV1", "HF3FSKVConnector", "ExampleConnector"),
-    "KvtierConnector",
+    _OWN_NAME,
 }
 
 
@@ -72,6 +74,22 @@ def may_set_flag(connectors: Sequence[str], params: Any) -> bool:
     return len(connectors) == 1 or all(is_silent)
 
 
+def is_delivered_by_another(connectors: Sequence[str], params: dict[str, Any] | None) -> bool:
+    """Return whether a connector that precedes kvtier will deliver a request's prompt. A MultiConnector prefers it."""
+    earlier = connectors[: connectors.index(_OWN_NAME)] if _OWN_NAME in connectors else ()
+    if not params or _CACHE_CONNECTORS.issuperset(earlier):
+        return False
+
+    # With NIXL's bidirectional transfers, a prefill engine also receives the last turn from the decode engine.
+    receives_last_turn = params.get(REMOTE_DECODE) and params.get("remote_block_ids")
+    return _has_transfer(params) and bool(params.get(REMOTE_PREFILL) or receives_last_turn)
+
+
+def _has_transfer(params: dict[str, Any]) -> bool:
+    """Return whether the parameters describe another connector's transfer."""
+    return bool(params.get("remote_engine_id") or params.get("transfer_id"))
+
+
 def hide_flag(request: Request) -> None:
     """Clear a REMOTE_PREFILL that announces only a handover. NIXL would stop the engine, lacking its own fields.
 
@@ -79,5 +97,4 @@ def hide_flag(request: Request) -> None:
     """
     params = request.kv_transfer_params
     if isinstance(params, dict) and KEY in params and params.get(REMOTE_PREFILL):
-        has_transfer = params.get("remote_engine_id") or params.get("transfer_id")
-        request.kv_transfer_params = params | {REMOTE_PREFILL: bool(has_transfer)}
+        request.kv_transfer_params = params | {REMOTE_PREFILL: _has_transfer(params)}

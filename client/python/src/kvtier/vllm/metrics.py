@@ -57,7 +57,7 @@ GAUGES = {
     "private": "1 if the engine shares no pages, because its weights have changed or are unknown.",
     "weights_digested": "1 if the weights have a digest. Otherwise a prefix cache reset makes the engine private.",
     "borrowed_blocks": "Blocks that are read in place from kvtier's memory.",
-    "prefill_tokens_per_second": "The engine's total prefill throughput, against which loads are weighed.",
+    "prefill_tokens_per_second": "The engine's prefill throughput for short prompts, against which loads are weighed.",
     "pending_saves": "Saves that the workers have not finished.",
     "auditing": "1 if hits are audited; 0 if audits are off or the KV cache layout cannot be compared.",
     "audit_max_error": "The largest relative error that an audit of text has found.",

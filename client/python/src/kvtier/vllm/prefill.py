@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from kvtier._integration.admission import prefill_work
 from kvtier._integration.prefill import MIN_SAMPLE_TOKENS, PrefillRate
 
 if TYPE_CHECKING:
@@ -18,7 +19,7 @@ _FULL_STEP = 7 / 8  # of the token budget; such a step is a sample however small
 
 @dataclass(frozen=True)
 class _Step:
-    tokens: int  # that it prefills, for all requests
+    work: float  # the cost of what it prefills, for all requests
     request: Request  # one of those, whose progress shows when the step has ended
     end: int  # that request's computed tokens after the step
 
@@ -37,33 +38,37 @@ class PrefillTimer:
 
     def on_step(self, scheduled: Iterable[tuple[Request, int]], now: float) -> None:
         """Sample the steps that have ended, and note the one that vLLM has scheduled, with each request's tokens."""
-        if ended_tokens := self._take_ended_tokens():
-            self._rate.record(ended_tokens, now - self._sampled_until)
-        if ended_tokens or not self._in_flight:
+        if ended_work := self._take_ended_work():
+            self._rate.record(ended_work, now - self._sampled_until)
+        if ended_work or not self._in_flight:
             self._sampled_until = now
 
         prefills = [(request, tokens) for request, tokens in scheduled if _is_prefilling(request)]
-        total = sum(tokens for _, tokens in prefills)
-        if total >= self._min_tokens:
+        if sum(tokens for _, tokens in prefills) >= self._min_tokens:
+            work = sum(_work_of_chunk(request, tokens) for request, tokens in prefills)
             request, tokens = prefills[0]
-            self._in_flight.append(_Step(total, request, request.num_computed_tokens + tokens))
+            self._in_flight.append(_Step(work, request, request.num_computed_tokens + tokens))
 
-    def _take_ended_tokens(self) -> int:
-        tokens = 0
+    def _take_ended_work(self) -> float:
+        work = 0.0
         while self._in_flight:
             step = self._in_flight[0]
             request = step.request
             if request.num_computed_tokens - request.num_in_flight_tokens >= step.end:
-                tokens += self._in_flight.popleft().tokens
+                work += self._in_flight.popleft().work
             elif request.is_finished() or request.num_computed_tokens < step.end:
                 self.discard()  # after an abort or a preemption, nothing shows when the step ends
             else:
                 break
-        return tokens
+        return work
 
     def discard(self) -> None:
         """Take no sample of the steps so far, because the engine may have been idle since they ended."""
         self._in_flight.clear()
+
+
+def _work_of_chunk(request: Request, tokens: int) -> float:
+    return prefill_work(request.num_computed_tokens, request.num_computed_tokens + tokens)
 
 
 def _is_prefilling(request: Request) -> bool:

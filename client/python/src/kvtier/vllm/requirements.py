@@ -44,6 +44,7 @@ _CONFIG: Requirements = {
     f"{_BASE}:KVConnectorRole": ("SCHEDULER",),
     "vllm.v1.request:Request": (
         *("request_id", "cache_salt", "lora_request", "mm_features", "prompt_embeds", "kv_transfer_params"),
+        *("skip_reading_prefix_cache<0.33", "skip_reading_external_kv>=0.36"),  # the releases between have either
     ),
     # The KV cache's groups, which 0.35 has reorganized.
     f"{_SPECS}:KVCacheConfig": ("kv_cache_groups",),
@@ -132,7 +133,7 @@ _CONNECTOR: Requirements = {
         "use_ubatching",
     ),
     "vllm.config:SpeculativeConfig": ("draft_tensor_parallel_size",),
-    "vllm.config:SchedulerConfig": ("max_num_seqs", "max_num_batched_tokens", "get_scheduler_cls"),
+    "vllm.config:SchedulerConfig": ("max_num_seqs", "max_num_batched_tokens", "get_scheduler_cls", "policy"),
     "vllm.config:CompilationConfig": ("static_forward_context", "max_cudagraph_capture_size"),
     "vllm.config:KVEventsConfig": ("enable_kv_cache_events",),
     "vllm.config:KVTransferConfig": ("engine_id", "kv_load_failure_policy"),

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from vllm.v1.request import RequestStatus
 
+from kvtier._integration.admission import prefill_work
 from kvtier._integration.prefill import PrefillRate
 from kvtier.vllm.engine_hooks import Allocation
 from kvtier.vllm.layout import Group, alignment, is_hybrid
@@ -43,6 +44,7 @@ class Hit:
     first: int
     end: int
     in_memory: bool  # none of them is on a disk or a peer
+    rank: int  # lower for a more urgent request
     queue_timeout: float = 0  # seconds for which its running load may wait in the node's queues
 
 
@@ -104,7 +106,7 @@ class SharedLoads:
 
         if not earlier:
             self._metrics.add("shared_loads")
-        timeout = self._prefill.load_timeout((end - hit.first) * self._block_tokens)
+        timeout = self._prefill.load_timeout(prefill_work(hit.first * self._block_tokens, end * self._block_tokens))
         if load.end - end < _MIN_SHARE * (load.end - load.first):  # a second load would queue for the same pages
             timeout = max(timeout, load.queue_timeout)
         wait = _Wait([*earlier, load.request], now, now + timeout, self._own_pages(hit.request, end))
@@ -128,7 +130,8 @@ class SharedLoads:
         is_small_gain = end - first < _MIN_SHARE * (hit.end - first)
         is_long_wait = end - first < _MIN_SHARE * (load.end - load.first)
         is_slower = hit.in_memory and not load.in_memory and end < load.end
-        return 0 if is_small_gain or is_long_wait or is_slower else end
+        is_due_later = load.rank > hit.rank and not load.in_memory  # the request's own load would overtake it
+        return 0 if is_small_gain or is_long_wait or is_slower or is_due_later else end
 
     def _own_pages(self, request: Request, shared_end: int) -> int:
         """Estimate how many of vLLM's blocks a request needs for the rest of its prompt and its first new block."""

@@ -49,6 +49,18 @@ def record(monkeypatch: pytest.MonkeyPatch, method: str) -> Calls:
     return calls
 
 
+def record_keys(monkeypatch: pytest.MonkeyPatch) -> list[kvtier.LoadKey]:
+    """Return a list that collects the key of each load that a node is asked to admit."""
+    keys, real = [], kvtier.Client.admit_load
+
+    def admit(client: kvtier.Client, ns: Any, hashes: Any, key: kvtier.LoadKey, **kwargs: Any) -> kvtier.Admission:
+        keys.append(key)
+        return real(client, ns, hashes, key, **kwargs)
+
+    monkeypatch.setattr(kvtier.Client, "admit_load", admit)
+    return keys
+
+
 def waiting(fetches: Calls) -> Calls:
     return [fetch for fetch in fetches if fetch["timeout"]]
 
@@ -139,6 +151,106 @@ def test_running_and_queued_misses_count_as_prefill(rig: Rig, node: Node) -> Non
     assert rig.max_waits == pytest.approx([30], abs=1)
 
 
+@pytest.mark.parametrize(("replies", "max_wait"), [(1, 20), (5, 40)])
+def test_prefill_is_charged_for_the_replies_that_it_stalls(rig: Rig, node: Node, replies: int, max_wait: float) -> None:
+    engine = start_with_hits(rig, node)
+    running = [engine.send(text(5, seed), 30) for seed in range(replies)]
+    engine.step_until(lambda: all(request.num_output_tokens for request in running))
+    engine.hits(engine.send(PROMPTS[0]))
+    assert rig.max_waits == pytest.approx([max_wait], abs=0.5)
+
+
+def test_prefill_is_charged_for_its_context(rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvtier._integration.admission._EQUAL_COST_TOKENS", HIT)
+    engine = start_with_hits(rig, node)
+    engine.hits(engine.send(PROMPTS[0][: HIT // 2 + 1]))
+
+    # The second half costs more than the first, which vLLM now has.
+    engine.hits(engine.send(PROMPTS[0]))
+    assert rig.max_waits == pytest.approx([5 * 1.25, 5 * 1.75])
+
+
+def test_measured_rate_does_not_count_the_context_twice(rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After prompts of the same length, a hit's own prefill time is the time that they have taken."""
+    monkeypatch.setattr("kvtier._integration.admission._EQUAL_COST_TOKENS", HIT)
+    monkeypatch.setattr("kvtier._integration.admission.MIN_WAIT", 0)
+    engine = start_with_hits(rig, node, 4, settings={}, max_num_batched_tokens=BLOCK)
+    engine.hits(engine.send(PROMPTS[0]))
+    assert rig.max_waits == pytest.approx([HIT / BLOCK * STEP_SECONDS], rel=0.15)
+
+
+# Scheduling priorities.
+
+
+@pytest.mark.parametrize(("policy", "goes_first"), [("priority", True), ("fcfs", False)])
+def test_urgent_hit_ignores_a_batch_job(
+    rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch, policy: str, goes_first: bool
+) -> None:
+    engine = start_with_hits(rig, node, 4, scheduling_policy=policy)
+    admissions = record_keys(monkeypatch)
+    rig.hold_loads()
+    reply = engine.send(text(5), 60, priority=1)
+    for prompt in PROMPTS[:3]:
+        engine.send(prompt + text(BLOCK), priority=1)
+    engine.step_until(lambda: len(admissions) == 3 and reply.num_output_tokens)
+
+    urgent = engine.send(PROMPTS[3], priority=0)
+    engine.step_until(lambda: len(admissions) == 4)
+    batch_job = 3 + 3 * 2.5 + 10  # its new blocks, its loads and its reply
+    assert rig.max_waits[-1] == pytest.approx(10 if goes_first else 10 + batch_job, abs=0.4)
+    assert (admissions[-1].due < min(key.due for key in admissions[:-1])) == goes_first
+
+    rig.release_loads()
+    assert engine.hits(urgent) == [HIT]
+
+
+@pytest.mark.parametrize(("policy", "goes_first"), [("priority", False), ("fcfs", True)])
+def test_short_hit_overtakes_no_more_urgent_one(
+    rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch, policy: str, goes_first: bool
+) -> None:
+    engine = start_with_hits(rig, node, 2, scheduling_policy=policy, settings=SETTINGS | {"prefill_rate": HIT / 60})
+    admissions = record_keys(monkeypatch)
+    engine.hits(engine.send(PROMPTS[0][: 8 * BLOCK + 1], priority=0), engine.send(PROMPTS[1][: BLOCK + 1], priority=1))
+    assert (admissions[1].due < admissions[0].due) == goes_first
+
+
+@pytest.mark.parametrize(("policy", "prefetched"), [("priority", [2, 0]), ("fcfs", [0, 1])])
+def test_prefetches_follow_the_order_of_vllms_queue(
+    rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch, policy: str, prefetched: list[int]
+) -> None:
+    monkeypatch.setattr("kvtier.vllm.scheduler._PREFETCH_WINDOW", 2)
+    engine = start_with_hits(rig, node, 3, scheduling_policy=policy, max_num_seqs=1)
+    prefetches = record(monkeypatch, "prefetch")
+    engine.send(text(5), 20)
+
+    # The number of blocks that a prefetch admits tells the requests apart.
+    for index, priority in enumerate([1, 1, 0]):
+        engine.send(PROMPTS[index][: (index + 1) * BLOCK + 1], priority=priority)
+    engine.step(5)
+    assert [call["result"].admitted - 1 for call in prefetches if "tier" not in call] == prefetched
+
+
+@pytest.mark.parametrize(("policy", "waits"), [("priority", False), ("fcfs", True)])
+def test_urgent_hit_does_not_wait_for_the_turn_of_a_shared_load(
+    rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch, policy: str, waits: bool
+) -> None:
+    engine = start_with_hits(rig, node, scheduling_policy=policy)
+    monkeypatch.setattr("kvtier.vllm.scheduler._PREFETCH_WINDOW", 0)  # a prefetch would bring the hit into RAM
+    slow = engine.send(PROMPTS[0], priority=1)
+    rig.hold_loads(slow)
+    engine.step_until(lambda: any(task.load for task in rig.tasks))
+
+    urgent = engine.send(PROMPTS[0], priority=0)
+    engine.step(20)
+    assert urgent.is_finished() != waits
+
+    rig.release_loads()
+    assert engine.hits(slow, urgent) == [HIT, HIT]
+
+
+# Changes of a hit, and exceptions to the decision.
+
+
 @pytest.mark.parametrize(("model", "hit"), [("dense", 6 * BLOCK), ("window", 4 * BLOCK), ("qwen", 4 * BLOCK)])
 def test_declined_hit_keeps_its_prefix_in_ram(rig: Rig, node: Node, model: str, hit: int) -> None:
     engine = rig.start(node, model, settings=SETTINGS)
@@ -182,7 +294,8 @@ def test_hit_of_another_size_is_decided(rig: Rig, node: Node, forecast: float, h
     rig.forecast = lambda: forecast
     engine.add(PROMPTS[0])
     engine.drain()
-    assert (engine.metric("hit_tokens"), rig.max_waits) == (hit, [10])
+    assert engine.metric("hit_tokens") == hit
+    assert rig.max_waits == pytest.approx([10], abs=0.1)
 
 
 @pytest.mark.parametrize("forecast", [5, 15])

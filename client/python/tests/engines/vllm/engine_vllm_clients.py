@@ -49,6 +49,7 @@ def test_session_opens_on_the_operators_terms(start: Start, nodes: Nodes, vllm_l
     assert engine.params["0"]["kvtier_handover"]["blocks"] == 3
     assert engine.metric("ignored_fields") == (0 if trusted else 8)
     assert vllm_log.text.count("trust_requests is off") == (0 if trusted else 4)
+    assert ("give this connector the role kv_producer" in vllm_log.text) != trusted
 
 
 @pytest.mark.parametrize("fields", [{}, {"priority": 10}], ids=str)

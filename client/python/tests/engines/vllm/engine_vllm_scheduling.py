@@ -569,7 +569,8 @@ def test_device_pool_turns_over(start: Start, nodes: Nodes, traffic: str) -> Non
 
         # A step takes longer on the device than a promotion does.
         scheduler._matcher._prefetcher.submit(lambda: None).result()
-        promoted = [tracked for tracked in scheduler._queued.values() if tracked.prefetch and tracked.prefetch.tickets]
+        queued = [tracked for tracked in scheduler._queued.values() if tracked.prefetch]
+        promoted = [tracked for tracked in queued if len(tracked.prefetch.tickets) > 1]  # the first is for RAM
         for tracked in promoted:
             tracked.prefetch.tickets[-1].wait(20)
         for tracked in promoted:
