@@ -248,6 +248,34 @@ def test_urgent_hit_does_not_wait_for_the_turn_of_a_shared_load(
     assert engine.hits(slow, urgent) == [HIT, HIT]
 
 
+def test_urgent_request_waits_for_few_of_a_batch_jobs_loads(rig: Rig, node: Node) -> None:
+    """vLLM serves the requests that have begun a load first, whatever their priority."""
+    engine = rig.start(node, scheduling_policy="priority", max_num_batched_tokens=BLOCK, max_num_seqs=32)
+    prefixes = [text(2 * BLOCK, ("prefix", seed)) for seed in range(20)]
+    engine.store(*(prefix + text(1) for prefix in prefixes))
+    job = [engine.send(prefix + text(BLOCK, "suffix"), priority=1) for prefix in prefixes]
+    engine.step_until(job[0].is_finished)
+
+    urgent = engine.send(text(5), priority=0)
+    engine.step_until(urgent.is_finished)
+    assert sum(request.is_finished() for request in job) <= 5
+    assert engine.hits(*job) == [2 * BLOCK] * len(job)
+
+
+def test_stalled_loads_hold_up_neither_an_urgent_hit_nor_one_in_ram(rig: Rig, node: Node) -> None:
+    engine = start_with_hits(rig, node, 2, scheduling_policy="priority", max_num_batched_tokens=BLOCK // 2)
+    engine.send(PROMPTS[2])
+    engine.wipe()
+    stalled = engine.send(PROMPTS[0] + text(BLOCK * 3 // 2), priority=1)
+    rig.hold_loads(stalled)
+    engine.step_until(lambda: any(task.load for task in rig.tasks))
+
+    others = [engine.send(PROMPTS[1], priority=0), engine.send(PROMPTS[2], priority=1)]
+    engine.step_until(lambda: all(request.is_finished() for request in others))
+    rig.release_loads()
+    assert engine.hits(stalled, *others) == [HIT] * 3
+
+
 # Changes of a hit, and exceptions to the decision.
 
 
