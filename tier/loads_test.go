@@ -374,6 +374,67 @@ func TestHungReadsFailALoad(t *testing.T) {
 	}
 }
 
+// The disk passes its probes, so it stays in use, but reads of pages hang until they occupy all of its depth. No load
+// waits for its distant deadline, whether it reads a prefix or a set.
+func TestNoLoadWaitsForADiskWithManyHungReads(t *testing.T) {
+	const loads = 80 // more than a lane replaces
+	for _, mode := range []tier.Mode{tier.ModePrefix, tier.ModeSet} {
+		withHitsOnDisk(t, 1, 128*mib, func(t *testing.T, cache *testCache) {
+			resumed := make(chan struct{})
+			defer close(resumed)
+			cache.disk.SetLoad(func(_ context.Context, p storage.Page) error {
+				if p.Bytes == hitPageBytes {
+					<-resumed
+				}
+				return nil
+			})
+
+			isTimeout := func(m paging.MissRange) bool { return m.Reason == paging.ReasonTimeout }
+			for id := 1; id <= loads; id++ {
+				req := tier.FetchRequest{Hashes: promptHashes(1, hitBlocks), Mode: mode, Load: dueIn(id, 0)}
+				if got, _ := cache.timedFetch(30*time.Second, req); slices.ContainsFunc(got.Misses, isTimeout) {
+					t.Errorf("mode %d: load %d has waited until its deadline: %v", mode, id, got.Misses)
+					return
+				}
+			}
+		})
+	}
+}
+
+// A load of a set does not wait for a failing source once for every window of reads. A block that is merely gone
+// costs no wait, so the load continues behind it.
+func TestLoadOfASetEndsAtAFailingSource(t *testing.T) {
+	const blocks, firstFailing = 200, 10
+	for name, test := range map[string]struct {
+		err  error
+		load tier.Load
+		want int
+	}{
+		"a silent peer":   {paging.ErrUnavailable, tier.Load{ID: 1}, firstFailing},
+		"a missing block": {paging.ErrNotFound, tier.Load{ID: 1}, blocks - 1},
+		"no load":         {paging.ErrUnavailable, tier.Load{}, blocks - 1},
+	} {
+		withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			hashes := promptHashes(1, blocks)
+			peer.putPrefix(hashes)
+			peer.beforeRead = func(_ context.Context, p tier.RemotePage) error {
+				time.Sleep(time.Millisecond)
+				if p.Hash == hashes[firstFailing] {
+					return test.err
+				}
+				return nil
+			}
+
+			req := tier.FetchRequest{Hashes: hashes, Mode: tier.ModeSet, Load: test.load}
+			got, _ := cache.timedFetch(time.Minute, req)
+			time.Sleep(time.Second) // the running reads end
+			if got.UsableBlocks != test.want {
+				t.Errorf("%s: got %d blocks and the misses %v, want %d", name, got.UsableBlocks, got.Misses, test.want)
+			}
+		})
+	}
+}
+
 func TestLoadDoesNotWaitForLeasesUntilItsDeadline(t *testing.T) {
 	withHitsOnDisk(t, 2, 4*mib, func(t *testing.T, cache *testCache) {
 		defer cache.fetch(t.Context(), tier.FetchRequest{Hashes: promptHashes(1, hitBlocks)}).Release()

@@ -34,7 +34,8 @@ type FetchRequest struct {
 	NoWait       bool        // if anything needs loading, return nil without side effects
 	Engine       EngineID    // the reader, if it is an attached engine
 
-	// Load, if set, makes the fetch wait for that load's turn.
+	// Load, if set, makes the fetch wait for that load's turn. Even in ModeSet, the fetch then ends at the first block
+	// whose source fails.
 	Load Load
 
 	// Positions gives each block's chain position in ModeSet. If nil, blocks are consecutive from

@@ -111,6 +111,9 @@ const (
 	// sectors cannot block all reads. If the whole disk hangs, its driver fails the reads.
 	hangTimeout    = 10 * time.Second
 	maxHungBatches = 64
+
+	// stuckLaneTimeout leaves a lane the time to replace its latest batch before it counts as stuck.
+	stuckLaneTimeout = hangTimeout + time.Second
 )
 
 // newScheduler creates the lanes for the disks, devices and network of cfg.

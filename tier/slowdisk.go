@@ -123,8 +123,8 @@ func (s *scheduler) abandonLaneLocked(l *lane) {
 	}
 }
 
-// abandonHungLoadsLocked ends the hung transfers that a load waits for. A disk with a few bad sectors is not excluded,
-// and a load's deadline is too distant to detect them.
+// abandonHungLoadsLocked ends the transfers that a load waits for, if they hang or are queued behind hung ones. A disk
+// with bad sectors is not excluded, and a load's deadline is too distant to detect them.
 func (s *scheduler) abandonHungLoadsLocked(l *lane, now time.Time) {
 	isLoad := func(w waiter) bool { return !w.flow.load.Due.IsZero() }
 	for _, batch := range l.inDriver {
@@ -135,6 +135,21 @@ func (s *scheduler) abandonHungLoadsLocked(l *lane, now time.Time) {
 			if slices.ContainsFunc(t.waiters, isLoad) {
 				s.abandonLocked(t)
 			}
+		}
+	}
+
+	// Every running batch hangs. The lane replaces only maxHungBatches of them, and after that it starts nothing.
+	isFull := len(l.inDriver) > 0 && l.running-l.hung >= l.depth
+	if !isFull || now.Sub(l.inDriver[len(l.inDriver)-1].started) < stuckLaneTimeout {
+		return
+	}
+	var queued []*transfer
+	for _, q := range l.waiting {
+		queued = append(queued, q.flow.transfers...)
+	}
+	for _, t := range queued {
+		if t.lane == l && slices.ContainsFunc(t.waiters, isLoad) {
+			s.abandonLocked(t)
 		}
 	}
 }

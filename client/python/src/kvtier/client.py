@@ -757,7 +757,8 @@ class Client:
                 one for the same prompt.
             transfer: A prefill engine has handed the prompt over, so count the blocks as transferred, not as hits.
             call_timeout: Limit on the whole call.
-            load: Read the pages in this load's turn; see `admit_load`. A remote client ignores this.
+            load: Read the pages in this load's turn; see `admit_load`. Even a set then ends at the first block whose
+                disk or peer fails. A remote client ignores this.
 
         Returns:
             The lease. Blocks that could not be served are listed in `Lease.misses`.
