@@ -791,3 +791,73 @@ func TestPeerReadRenewsWriteback(t *testing.T) {
 		}
 	})
 }
+
+// A hit on a borrowed copy does for the owner's blocks what a read from the owner does, even if the owner would not
+// promise to keep them.
+func TestHitOnABorrowedCopyRenewsTheOwnersBlocks(t *testing.T) {
+	borrowFrom := func(t *testing.T, owner *testCache, cfg tier.Config, hashes []paging.BlockHash) *testCache {
+		cfg.Peers = &fakePeer{testCache: owner}
+		borrower := openCache(t, owner.ns, mib, cfg)
+		borrower.fetchPrefixLen(hashes)
+		return borrower
+	}
+	hit := func(borrower *testCache, hashes []paging.BlockHash) {
+		time.Sleep(time.Minute)
+		borrower.fetchPrefixLen(hashes)
+		time.Sleep(time.Second)
+	}
+
+	t.Run("maximum age", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			ns, hashes := singlePartNamespace(4096), promptHashes(1, 8)
+			cfg := tier.Config{Quotas: map[string]tier.Quota{ns.Tenant: {MaxAge: time.Hour}}}
+			owner := openCache(t, ns, mib, cfg)
+			owner.putPrefix(hashes)
+			borrower := borrowFrom(t, owner, cfg, hashes)
+
+			time.Sleep(30 * time.Minute)
+			hit(borrower, hashes)
+			if time.Sleep(59 * time.Minute); owner.lookupPrefixLen(hashes) != len(hashes) {
+				t.Error("the blocks have expired within an hour of their last use")
+			}
+			if time.Sleep(2 * time.Minute); owner.lookupPrefixLen(hashes) != 0 {
+				t.Error("the blocks have outlived their maximum age")
+			}
+		})
+	})
+
+	t.Run("victim", func(t *testing.T) {
+		withFullDisk(t, func(t *testing.T, owner *testCache) {
+			var all []paging.BlockHash
+			for id := range 8 {
+				all = append(all, promptHashes(id, 8)...)
+			}
+			borrower := borrowFrom(t, owner, tier.Config{}, all)
+			offers, _ := owner.Cluster().TakeVictims(mib, anyTenant)
+			victims := offers[0].Hashes()
+			owner.Cluster().EndOffer(offers[0].Blocks, false /* kept */)
+
+			hit(borrower, victims)
+			if owner.putDurable(promptHashes(8, 8)); !owner.isOnDisk(victims) {
+				t.Error("the blocks were evicted")
+			}
+		})
+	})
+
+	t.Run("evicted from the disk", func(t *testing.T) {
+		withFullDisk(t, func(t *testing.T, owner *testCache) {
+			hashes := promptHashes(0, 8)
+			borrower := borrowFrom(t, owner, tier.Config{}, hashes)
+			for id := 1; id < 8; id++ {
+				owner.fetchPrefixLen(promptHashes(id, 8))
+			}
+			if owner.putDurable(promptHashes(8, 8)); owner.isOnDisk(hashes) {
+				t.Fatal("the oldest prompt is still on disk")
+			}
+
+			if hit(borrower, hashes); !owner.isOnDisk(hashes) {
+				t.Error("the blocks are not on disk")
+			}
+		})
+	})
+}

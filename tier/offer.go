@@ -19,6 +19,7 @@ import (
 //	drain      is leaving           any peer           if admitted  counts the block as moved
 //	save       is about to write    a holder           no           stores nothing
 //	pass       serves a request     every holder       no           (gets none)
+//	hit        has served a copy    a holder           no           (gets none)
 //
 // # Duplicate
 //
@@ -49,8 +50,7 @@ import (
 // An engine writes blocks that the sender lacks or has only borrowed, and that the directory lists on
 // the receiver (offersOfSave). The receiver answers as for duplicates, and counts the save as a use. The
 // sender tells the engine that the promised blocks exist, and stores all others. It makes the same offer,
-// only for the sake of the use, when an engine reports a hit in its own cache (reportUse), or reads
-// a borrowed copy again (reportBorrowedHitsLocked).
+// only for the sake of the use, when an engine reports a hit in its own cache (reportUse).
 //
 // # Pass
 //
@@ -59,6 +59,12 @@ import (
 // superseded, as for a request of its own (RecordPass). It could not tell that from the sender's
 // reads, which show only the receiver's piece of the chain, and which a hit in an engine's own cache
 // does not make at all.
+//
+// # Hit
+//
+// An engine has read the sender's borrowed copies again (reportBorrowedHitsLocked). The receiver counts
+// that exactly like a read of its own copies (RecordHits). A save would not do: the receiver ignores
+// one for a block that it is about to lose, and a save does not restart a maximum age.
 //
 // # Invariants
 //
@@ -69,7 +75,7 @@ import (
 //   - Two nodes never both give up a block for each other's sake. A promise takes the block back
 //     from the receiver's own offer, and EndOffer then ignores the answer to that offer.
 //   - An offer never makes a block look hotter than it is. The receiver's copy gets the sender's
-//     last use and priority, and only a save counts as a new use.
+//     last use and priority, and only a save or a hit counts as a new use.
 //   - No offer crosses a purge: both nodes must have the namespace in the same generation.
 //   - Eviction never waits for an offer, so an offered block may be gone when the receiver reads it.
 type OfferKind uint8
@@ -81,6 +87,7 @@ const (
 	OfferDrain
 	OfferSave
 	OfferPass
+	OfferHit
 )
 
 // MaxOfferBlocks is the most blocks that one call offers.
@@ -104,8 +111,8 @@ type Offer struct {
 	// Limits applies to a drain. The sender's pages go only to a receiver that is at least as strict.
 	Limits Limits
 
-	// IsOtherRank applies to a save, and means that it does not come from TP rank 0. Every TP rank
-	// saves the same blocks, so the receiver counts only the save of TP rank 0 as a use.
+	// IsOtherRank applies to a save or a hit, and means that it does not come from TP rank 0. Every TP rank
+	// saves and reads the same blocks, and the receiver must count them as one use.
 	IsOtherRank bool
 
 	// PrefixBlocks and Resumes apply to a pass. The request has that many blocks of the chain, at least
@@ -114,7 +121,7 @@ type Offer struct {
 	Resumes      bool
 }
 
-// OfferedBlock is one block of an Offer. A save or a pass sets only Hash.
+// OfferedBlock is one block of an Offer. A save, a pass or a hit sets only Hash.
 type OfferedBlock struct {
 	Hash     paging.BlockHash
 	Parent   paging.BlockHash // zero if unknown

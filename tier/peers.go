@@ -22,8 +22,8 @@ type Peers interface {
 	// HasUnreachableHolder reports whether an unreachable peer claims part of a block. It does no I/O.
 	HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) bool
 	// AskToKeep offers the blocks of a save to the peers that claim them, and returns those that a healthy peer has
-	// promised to keep before ctx ended. The offer may exceed MaxOfferBlocks. It may also be a pass, which
-	// gets no promises.
+	// promised to keep before ctx ended. The offer may exceed MaxOfferBlocks. It may also be a pass or a hit,
+	// which gets no promises.
 	AskToKeep(ctx context.Context, o Offer) []paging.BlockHash
 	// Forecast finds the peer from which a load would read each block, and asks those peers how long it would wait for
 	// their disks. It returns within a fraction of a second.

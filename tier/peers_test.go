@@ -23,7 +23,7 @@ import (
 type fakePeer struct {
 	*testCache
 	fetchedPages atomic.Int64
-	askedBlocks  atomic.Int64 // in offers of the kind OfferSave
+	askedBlocks  atomic.Int64 // in offers of the kinds OfferSave and OfferHit
 	// beforeRead, if set, runs before each page is copied. An error fails that page.
 	beforeRead func(ctx context.Context, p tier.RemotePage) error
 	// beforeLocate, if set, runs before each lookup.
@@ -53,8 +53,12 @@ func (*fakePeer) Forecast(context.Context, paging.NamespaceID, []paging.BlockHas
 
 // AskToKeep implements tier.Peers.
 func (peer *fakePeer) AskToKeep(_ context.Context, o tier.Offer) (hashes []paging.BlockHash) {
-	if o.Kind == tier.OfferSave {
+	if o.Kind == tier.OfferSave || o.Kind == tier.OfferHit {
 		peer.askedBlocks.Add(int64(len(o.Blocks)))
+	}
+	if o.Kind == tier.OfferHit {
+		_ = peer.Cluster().RecordHits(&o)
+		return nil
 	}
 	kept, _ := peer.Cluster().PromiseToKeep(&o, false /* winsTie */)
 	for i := range kept {

@@ -72,6 +72,25 @@ func TestCopiesAdoptBorrowedBlocks(t *testing.T) {
 	})
 }
 
+// A hit on a borrowed copy restarts the maximum age of the owner's blocks, as a read from the owner does.
+func TestHitOnABorrowedCopyReachesTheOwner(t *testing.T) {
+	t.Parallel()
+	withEachLastTier(t, 2, func(t *testing.T, tc *testCluster) {
+		owner, reader := tc.Nodes[0], tc.Nodes[1]
+		setLimits(tier.Quota{MaxAge: time.Minute}, owner, reader)
+		owner.Write(chain(0, 0, promptBlocks), 0, clustertest.Page)
+		hashes := reader.borrow(0)
+
+		for range 3 {
+			time.Sleep(30 * time.Second)
+			reader.Read(hashes)
+		}
+		if got := owner.countListedOf(hashes); got != len(hashes) || owner.Read(hashes) != got {
+			t.Errorf("the owner has %d of the %d blocks that are in use", got, len(hashes))
+		}
+	})
+}
+
 // Queued requests repeat their prefetches. On a full node without disks, those must not use up the reserve, which the
 // pool would refill with last copies again and again.
 func TestPrefetchesFromAPeerDisplaceNothing(t *testing.T) {

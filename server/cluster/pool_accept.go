@@ -71,6 +71,8 @@ func (s peerService) OfferBlocks(
 		return s.takeDrained(ctx, h, sender, o)
 	case tier.OfferPass:
 		return &kvtierv1.OfferBlocksResponse{}, h.Cluster().RecordPass(o)
+	case tier.OfferHit:
+		return &kvtierv1.OfferBlocksResponse{}, h.Cluster().RecordHits(o)
 	default:
 		// A duplicate or a save asks only about the blocks that are here already.
 		kept, err := s.promise(h, sender, o)

@@ -42,6 +42,8 @@ const (
 	OfferKind_OFFER_KIND_SAVE OfferKind = 4
 	// A request on the caller has passed the listed blocks. The caller wants no promise.
 	OfferKind_OFFER_KIND_PASS OfferKind = 5
+	// An engine has read the caller's borrowed copies of the listed blocks. The caller wants no promise.
+	OfferKind_OFFER_KIND_HIT OfferKind = 6
 )
 
 // Enum value maps for OfferKind.
@@ -53,6 +55,7 @@ var (
 		3: "OFFER_KIND_DRAIN",
 		4: "OFFER_KIND_SAVE",
 		5: "OFFER_KIND_PASS",
+		6: "OFFER_KIND_HIT",
 	}
 	OfferKind_value = map[string]int32{
 		"OFFER_KIND_UNSPECIFIED": 0,
@@ -61,6 +64,7 @@ var (
 		"OFFER_KIND_DRAIN":       3,
 		"OFFER_KIND_SAVE":        4,
 		"OFFER_KIND_PASS":        5,
+		"OFFER_KIND_HIT":         6,
 	}
 )
 
@@ -932,7 +936,7 @@ type OfferBlocksRequest struct {
 	HorizonMs uint64 `protobuf:"varint,5,opt,name=horizon_ms,json=horizonMs,proto3" json:"horizon_ms,omitempty"`
 	// Why the caller makes the offer. Required.
 	Kind OfferKind `protobuf:"varint,6,opt,name=kind,proto3,enum=kvtier.v1.OfferKind" json:"kind,omitempty"`
-	// Save only: it does not come from TP rank 0, so it does not count as a use of the blocks.
+	// Save or hit only: it does not come from TP rank 0, which stands for the request.
 	OtherRank bool `protobuf:"varint,7,opt,name=other_rank,json=otherRank,proto3" json:"other_rank,omitempty"`
 	// Drain only: the tenant's maximum age on the caller, or 0. A laxer receiver would not get the pages.
 	MaxAgeSeconds uint32 `protobuf:"varint,8,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
@@ -3813,14 +3817,15 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x02at\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x02at\x12\x16\n" +
 	"\x06blocks\x18\x02 \x03(\x06R\x06blocks\x12\x16\n" +
 	"\x06tenant\x18\x03 \x01(\x06R\x06tenant\x121\n" +
-	"\arequest\x18\x04 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest*\x97\x01\n" +
+	"\arequest\x18\x04 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest*\xab\x01\n" +
 	"\tOfferKind\x12\x1a\n" +
 	"\x16OFFER_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14OFFER_KIND_DUPLICATE\x10\x01\x12\x14\n" +
 	"\x10OFFER_KIND_SPILL\x10\x02\x12\x14\n" +
 	"\x10OFFER_KIND_DRAIN\x10\x03\x12\x13\n" +
 	"\x0fOFFER_KIND_SAVE\x10\x04\x12\x13\n" +
-	"\x0fOFFER_KIND_PASS\x10\x052\xc2\x15\n" +
+	"\x0fOFFER_KIND_PASS\x10\x05\x12\x12\n" +
+	"\x0eOFFER_KIND_HIT\x10\x062\xc2\x15\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
