@@ -51,9 +51,9 @@ test-engine-sglang-saves: build $(ENGINES)/ready ## Test the linker's repeated s
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 $(PYTESTFLAGS) \
 		client/python/tests/engines/sglang/engine_sglang_saves.py
 
-test-engine-sglang-traffic: build $(ENGINES)/ready ## Test when the linker loads queued hits, and random traffic from SEEDS
+test-engine-sglang-traffic: build $(ENGINES)/ready ## Test when the linker loads queued hits, and its batches and random traffic from SEEDS
 	KVTIER_SEEDS=$(SEEDS) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
-		$(PYTESTFLAGS) $(call engine-tests,engine_sglang_admission.py engine_sglang_random.py)
+		$(PYTESTFLAGS) $(call engine-tests,engine_sglang_admission.py engine_sglang_differential.py engine_sglang_random.py)
 
 test-engine-sglang-identity: build $(ENGINES)/ready ## Test which SGLang engines share pages, and which get no cache
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest -rs --durations=3 $(PYTESTFLAGS) \

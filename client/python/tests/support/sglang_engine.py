@@ -304,8 +304,8 @@ def _replace_kernels() -> None:
     host_base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 1 << 30  # HiCache's host pools are small here
 
 
-def _replace_communication() -> None:
-    """Leave out the devices' communicators, the tokenizer's sockets and the handover to a decode engine."""
+def _replace_communication(hands_over: bool) -> None:
+    """Leave out the devices' communicators and the tokenizer's sockets, and unless hands_over, the decode engine."""
     create_group, init_disaggregation = (
         parallel_state.GroupCoordinator.__init__,
         scheduler.Scheduler.init_disaggregation,
@@ -322,7 +322,8 @@ def _replace_communication() -> None:
     parallel_state.GroupCoordinator.__init__ = create_plain_group
     bootstrap._prewarm_nccl = bootstrap._prewarm_lm_head_all_to_all = nothing
     bootstrap.maybe_init_shared_mooncake_transfer_engine = nothing
-    scheduler.Scheduler.init_disaggregation = serve_alone
+    if not hands_over:
+        scheduler.Scheduler.init_disaggregation = serve_alone
     scheduler.SchedulerIpcChannels = mock.MagicMock()
     scheduler.create_load_snapshot_writer = nothing
 
@@ -342,6 +343,8 @@ class Engine:
         computed: The tokens that it has prefilled.
     """
 
+    hands_over = False  # a prefill engine runs its own event loops, and needs a decode engine
+
     def __init__(self, path: str, flags: Sequence[str], hicache_copies: bool = False) -> None:
         """Start as `sglang serve --model-path PATH FLAGS` does. $SGLANG_TEST_LOG sets the log level.
 
@@ -353,7 +356,7 @@ class Engine:
             l2_transfer.L2TransferEngine._prepare_transfers = lambda self, transfers: []
         _replace_model()
         _replace_kernels()
-        _replace_communication()
+        _replace_communication(self.hands_over)
         kvtier._integration.saver._RESERVE_TIMEOUT = 60  # a busy machine must not fail saves
         kvtier.sglang.exclusive._MAX_STEP_WAIT = 60
         kvtier.sglang.keys.changed_since = lambda *_: False  # the checkpoint may be younger than the process
@@ -427,13 +430,39 @@ class Engine:
                 rid=rid, input_ids=array("q", tokens), sampling_params=sampling, **unused | fields
             )
         )
-        (request,) = (queued for queued in self.scheduler.waiting_queue if queued.rid == rid)
+        (request,) = (queued for queued in self._arrivals() if queued.rid == rid)
         return request
+
+    def _arrivals(self) -> Any:
+        """Return the queue that a new request joins."""
+        return self.scheduler.waiting_queue
+
+    def limit_adapters(self, per_batch: int) -> None:
+        """Schedule requests by their lora_id, as with --max-loras-per-batch. The adapters have no weights."""
+        self.scheduler.enable_lora = True
+        self.scheduler.enable_lora_overlap_loading = False
+        self.scheduler.lora_drainer = None
+        manager = types.SimpleNamespace(validate_lora_batch=lambda adapters: len(adapters) <= per_batch)
+        self.scheduler.tp_worker.model_runner.lora_manager = manager
+
+    def start_transfers_between_steps(self) -> None:
+        """Start the linker's transfers only in `settle`, so that none ends by chance in the step that has queued it."""
+        transfers = self.cache.linker.cache_linker._transfers
+        queued: list[Callable[[], Any]] = []
+        wait = transfers.wait
+
+        def start_and_wait() -> None:
+            while queued:
+                queued.pop(0)()
+            wait()
+
+        transfers._starter.submit = lambda *call: queued.append(functools.partial(*call))
+        transfers.wait = start_and_wait
 
     def settle(self) -> None:
         """Let the transfers end, as they would during a real forward pass."""
         if self.cache.linker is not None:
-            transfers = self.cache.linker.cache_linker._transfers
+            transfers = getattr(self.cache.linker.cache_linker, "_transfers", None)
             if transfers is not None:  # the engine may run without the cache
                 transfers.wait()
         elif self.cache.enable_storage:
@@ -528,6 +557,7 @@ def start(
     host_bytes: float = 0,
     more: str = "",
     extra: dict[str, Any] | None = None,
+    kind: type[Engine] = Engine,
 ) -> Engine:
     """Start one of MODELS, with tensor parallelism over all ranks of `on_ranks`.
 
@@ -541,6 +571,7 @@ def start(
         host_bytes: The size of HiCache's host cache on each rank.
         more: Further flags, which override the others.
         extra: Further settings of kvtier's adapter.
+        kind: Engine, or a class of `sglang_variants`.
     """
     ranks = sglang_cuda.world.size
     config, model_flags = _small_models(ranks)[model]
@@ -560,4 +591,4 @@ def start(
         other_bytes = {"dense": 0, "window": pages * PAGE_BYTES * _WINDOW_RATIO, "recurrent": states * _STATE_BYTES}
         ratio = host_bytes / (pages * PAGE_BYTES + other_bytes[model])
         flags += ["--enable-hierarchical-cache", "--hicache-write-policy", cache, "--hicache-ratio", str(ratio)]
-    return Engine(checkpoint(node.directory / f"{model}-{ranks}", config), flags)
+    return kind(checkpoint(node.directory / f"{model}-{ranks}", config), flags)

@@ -6,10 +6,12 @@ importing this module adds a filter to the package's logger, which keeps each me
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
 import traceback
+from collections.abc import Iterator
 
 from kvtier.client import Client
 from kvtier.errors import KvtierError
@@ -64,6 +66,15 @@ def log_failure(operation: str, cause: Exception | str) -> None:
         level = logging.WARNING
     unexpected = None if isinstance(cause, (str, KvtierError)) else cause
     log.log(level, "%s failed: %s (see docs/troubleshooting.md)", operation, cause, exc_info=unexpected, stacklevel=2)
+
+
+@contextlib.contextmanager
+def logging_failure(operation: str) -> Iterator[None]:
+    """End a block at an exception, which is passed to `log_failure` instead of being raised."""
+    try:
+        yield
+    except Exception as e:
+        log_failure(operation, e)
 
 
 def warn_if_detached(client: Client) -> None:

@@ -1,81 +1,89 @@
-"""Lets a queued request load its hit only when the engine has room for it, beside the running requests.
+"""Shows SGLang a hit on the node as a hit in a host cache, and loads it when SGLang's own scheduler accepts it.
 
-By itself, SGLang looks a request up once, on arrival, and loads the hit straight into its cache. Behind a queue, that
-load finds no room, evicts the prefixes of the requests ahead of it, or takes the pages that a running request needs.
+A request is looked up on arrival, but nothing is loaded then. A miss is left to SGLang. A hit appears in each match as
+`host_hit_length`, so SGLang ranks and prices it as it does with HiCache. When SGLang would start the request, the
+linker looks it up again and loads it instead, and SGLang goes on to the next request. ADR 50 has the reasons.
 
-So the linker declines that lookup, and holds the request in SGLang's queue. In each step, it walks the head of the
-queue, starts the lookups that are due, and releases the requests that have nothing left to load. A request without
-a hit is left to SGLang's own admission. ADR 45 has the reasons.
+SGLang does not know that it has accepted a loading request. So this module keeps for that request what SGLang has
+granted: its memory, its place in the batch, its adapter's slot, and the first turn after its load.
 
-Everything runs on the scheduler thread. Only the tree, the allocator, the queue and results that the ranks have
-compared decide here, because ranks that start different lookups would hang in SGLang's collectives.
+Everything runs on the scheduler thread. Ranks that start different lookups would hang in SGLang's collectives, so only
+the tree, the queue, SGLang's verdicts and results that the ranks have compared decide here. An exception from those is
+raised on all ranks alike. `Hits` differs between the ranks, so neither its results nor its exceptions are used.
 """
 
 from __future__ import annotations
 
-import contextlib
-import enum
-from dataclasses import dataclass
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any
 
+from sglang.srt.managers.scheduler_components.prefill_admission import AddReqResult
+
+from kvtier._integration.logs import logging_failure
 from kvtier.sglang.hit_limit import max_hit_tokens
-from kvtier.sglang.hits import Hits, unfinished_prefill
-from kvtier.sglang.tree import is_tree_node, lock
+from kvtier.sglang.hits import Hits
+from kvtier.sglang.tree import is_tree_node, saved_tokens
 
 # A request whose prefix SGLang keeps evicting computes the rest after this many loads.
 _MAX_LOADS = 4
 
-# How many requests a step matches beyond those that could start. They let loads overlap with a full batch.
-_LOOKAHEAD = 4
-
-_MAX_REPLY_TOKENS = 4096  # by default, SGLang's own admission assumes no more either
-_STATES_PER_REQUEST = 4  # one to load, and up to three to start
+# The queued requests to prefetch for. The node also limits the bytes, by the tenant's prefetch budget.
+_PREFETCH_WINDOW = 32
 
 # With `exclusive`, a page takes room in both caches while it loads, and the node must meanwhile take the page that it
 # displaces. So concurrent loads from RAM get only this share of the engine's cache. They share one bus anyway.
 _EXCLUSIVE_LOAD_SHARE = 1 / 8
 
-
-class _State(enum.Enum):
-    """How far a queued request has come.
-
-    A request that fits goes from DUE to LOADING, and then to DONE. One that does not goes to PROBING, and from there
-    to DONE after a miss, or through AWAITING_ROOM to LOADING after a hit.
-
-    A request that is DONE becomes DUE again if SGLang has less of its prefix than expected.
-    """
-
-    DUE = enum.auto()  # it needs a lookup
-    PROBING = enum.auto()  # its lookup only finds out whether there is a hit
-    AWAITING_ROOM = enum.auto()  # there is one; the requests behind it wait too
-    LOADING = enum.auto()  # SGLang runs its lookup, and then its load
-    DONE = enum.auto()
+# SGLang's `_select_prefill_admission` for one request. Keywords replace its arguments. It changes nothing, and returns
+# either the shape of the request's prefill or an AddReqResult.
+Select = Callable[..., Any]
 
 
 @dataclass(eq=False)
-class _Waiting:
+class _Stay:
     """A request's stay in SGLang's queue. A retracted or preempted request begins a new one."""
 
     request: Any
-    state: _State = _State.DUE
-    was_queued: bool = False  # a prefill engine's request first waits elsewhere, for its decode engine
-    fits: bool = False  # as of the latest step that has reached it
-    loads: int = 0
-    # The prefix that SGLang should have once the request is DONE: its latest match, or the end of a hit since.
-    expected_tokens: int = 0
-    # While it is LOADING, the most that it copies from the node's RAM. 0 for a hit on a disk or a peer.
-    copied_tokens: int = 0
+    rank: int  # lower for a more urgent request
+    max_hit: int  # tokens
 
-    @property
-    def is_in_flight(self) -> bool:
-        return self.state in (_State.PROBING, _State.LOADING)
+    # The prefix that the node should have, in tokens: what the latest lookup has found, or else the saved part of the
+    # request's prefix in SGLang's tree. SGLang may evict that prefix while the request waits.
+    hit_end: int = 0
+    matched: int = 0  # the longest prefix in SGLang's tree that hit_end accounts for
+    is_in_memory: bool = True  # as of the latest lookup that has found something
+
+    loads: int = 0  # that have been started
+    has_waited: bool = False  # for a step near the head of the queue
+
+
+@dataclass(frozen=True)
+class _Load:
+    """A lookup and load that SGLang is running for a request that it has accepted."""
+
+    stay: _Stay
+    tokens: int  # that SGLang has priced as a hit
+    end: int  # of those tokens
+    state_slots: int  # that the request needs to start, without the state that it loads
+
+
+@dataclass
+class _Pass:
+    """What has happened while SGLang chose the latest batch."""
+
+    adder: Any = None  # SGLang's PrefillAdder, once its budget has been charged for the loads
+    accepted: list[_Stay] = field(default_factory=list)  # SGLang may have started them
+    has_held_back: bool = False  # a request has had to wait for a loaded one
+    has_reached_loaded: bool = False  # a loaded request has had its turn
 
 
 class Admission:
-    """The queued requests.
+    """The queued requests. A step takes no time for those that merely wait.
 
     Attributes:
-        is_looking_up: The lookup that SGLang is making is this class's, and not that of an arrival.
+        is_looking_up: SGLang is making the lookup of a load, and not that of an arrival.
     """
 
     def __init__(self, scheduler: Any, hits: Hits, is_exclusive: bool) -> None:
@@ -83,309 +91,319 @@ class Admission:
         self._scheduler = scheduler
         self._hits = hits
         self._is_exclusive = is_exclusive
-        self._waiting: dict[Any, _Waiting] = {}  # by request
-        self._held: set[Any] = set()  # SGLang's handles of the requests that it must not start in this step
-        self._first_held: Any = None  # the request among those that is next
-        self._has_closed_batch = False  # see `_close_batch`
+        self._stays: dict[Any, _Stay] = {}  # by request
+        self._loads: dict[Any, _Load] = {}  # by SGLang's handle, until it frees their slots, even after an abort
+        self._loaded: set[_Stay] = set()  # their loads have ended, and they have the next turn
+        self._pass = _Pass()
 
-    # SGLang's events and questions.
+    # Arrivals, lookups and departures.
 
-    def enqueue(self, request: Any) -> None:
-        """Hold a request that SGLang is about to queue."""
-        self._waiting[request] = _Waiting(request)
-        self._held.add(request.cache_request_handle)
-        self._hits.begin(request)
+    def enqueue(self, cache: Any, request: Any) -> None:
+        """Note a request that SGLang is about to look up and queue."""
+        self._forget(request)
+        self._stays[request] = _Stay(request, self._rank(request), max_hit_tokens(request, cache))
+        with logging_failure("lookup"):
+            self._hits.begin(request)
 
-    def is_held(self, handle: Any) -> bool:
-        return handle in self._held
-
-    def may_preempt(self, request: Any) -> bool:
-        """Return whether a queued request may preempt others. SGLang counts no room for the held ones ahead of it."""
-        return request is self._first_held or not self.is_held(request.cache_request_handle)
-
-    def on_hit(self, request: Any, end_tokens: int, is_in_memory: bool) -> bool:
-        """Note that all ranks have found a request's prefix up to a token. Returns whether it may be loaded now."""
-        waiting = self._waiting.get(request)
-        if waiting is None:
-            return True
-
-        waiting.expected_tokens = end_tokens
-        if waiting.state is _State.PROBING:
-            waiting.state = _State.AWAITING_ROOM
-            return False
-        waiting.loads += 1
-        waiting.copied_tokens = end_tokens - request.prefix_len if is_in_memory else 0
-        return True
-
-    def on_cancelled(self) -> None:
-        """Repeat the lookups and loads that were in flight. The linker has ended them all."""
-        for request, waiting in self._waiting.items():
-            if waiting.is_in_flight:
-                waiting.state = _State.DUE
-                self._held.add(request.cache_request_handle)
-                self._hits.end_load(request)
-
-    def reset(self) -> None:
-        """Leave all queued requests to SGLang."""
-        for request in self._waiting:
-            self._hits.end(request)
-        self._waiting.clear()
-        self._held.clear()
-        self._close_batch(False)
-
-    # A step.
-
-    def step(self, cache: Any) -> None:
-        """Start the lookups that are due, and choose the requests that SGLang may start. Call it after its poll."""
-        self._update(cache)
-        queue = self._queue()
-        released = set(self._advance(cache, queue)) if queue else set()
-
-        # A policy with a timeout is SGLang's to apply. It keeps a loading request from starting until then.
-        if cache.prefetch_stop_policy != "wait_complete":
-            released.update(waiting for waiting in queue if waiting.state is _State.LOADING)
-
-        arrived_early = [waiting for waiting in self._waiting.values() if not waiting.was_queued]
-        held = [waiting for waiting in (*queue, *arrived_early) if waiting not in released]
-        self._held = {waiting.request.cache_request_handle for waiting in held}
-        self._first_held = held[0].request if held else None
-        self._hits.prefetch([waiting.request for waiting in held if waiting.state is not _State.LOADING])
-
-        holds_whole_queue = not released and 0 < len(queue) == len(self._scheduler.waiting_queue)
-        self._close_batch(holds_whole_queue)
-
-    def _close_batch(self, is_closed: bool) -> None:
-        """Keep SGLang from ranking and scanning a queue of which it can start nothing, as it does for a full batch."""
-        if is_closed or self._has_closed_batch:
-            self._scheduler.running_batch.batch_is_full = is_closed
-        self._has_closed_batch = is_closed
-
-    def _update(self, cache: Any) -> None:
-        """Forget the requests that have started or been aborted, and notice the lookups and loads that have ended."""
-        for request, waiting in list(self._waiting.items()):
-            is_queued = request.owner_list is self._scheduler.waiting_queue
-            waiting.was_queued |= is_queued
-            if request.owner_list is None or (waiting.was_queued and not is_queued):
-                del self._waiting[request]
-                self._hits.end(request)
-            elif waiting.is_in_flight and request.cache_request_handle not in cache.linker.prefetches:
-                waiting.state = _State.DONE
-                self._hits.end_load(request)
-
-    def _queue(self) -> list[_Waiting]:
-        """Return the queue in the order in which requests get room."""
-        queue = [self._waiting[request] for request in self._scheduler.waiting_queue if request in self._waiting]
-
-        # A hit that has been loaded goes first, or a policy that reorders the queue would get it evicted.
-        queue.sort(key=lambda waiting: not waiting.loads)
-
-        # SGLang sorts arrivals by priority only once it can start a request, which is too late for their loads.
-        if self._scheduler.enable_priority_scheduling:
-            queue.sort(key=self._rank)
-        return queue
-
-    def _rank(self, waiting: _Waiting) -> int:
-        """Return a number that is lower for a more urgent request."""
-        priority = int(waiting.request.priority)
+    def _rank(self, request: Any) -> int:
+        if not self._scheduler.enable_priority_scheduling:
+            return 0
+        priority = int(request.priority)
         return priority if self._scheduler.schedule_low_priority_values_first else -priority
 
-    def _advance(self, cache: Any, queue: list[_Waiting]) -> list[_Waiting]:
-        """Start the lookups at the head of the queue, and return the requests that have nothing left to load."""
-        running = self._running()
-        free_places = self._scheduler.get_admission_cap() - len(running)
-        with contextlib.ExitStack() as locks:
-            head, due = self._walk(cache, queue, running, free_places, locks)
-            self._look_up(cache, due, _State.LOADING)  # the locks keep these loads from evicting the other prefixes
+    def on_hit(self, request: Any, end_tokens: int, is_in_memory: bool) -> bool:
+        """Note that all ranks have found a request's prefix up to a token. Returns whether to load it now."""
+        stay = self._stays.get(request)
+        if stay is None:
+            return False
+        stay.hit_end = max(stay.hit_end, end_tokens)
+        stay.is_in_memory = is_in_memory
+        return request.cache_request_handle in self._loads
 
-        # They may have evicted that of a request that does not fit.
-        for waiting in head:
-            if due and not waiting.is_in_flight and not waiting.fits:
-                _match_prefix(waiting.request, cache)
+    def cancel_loads(self, cache: Any) -> None:
+        """Make SGLang give up all loads. Their requests keep their hits, and load again at their next turn."""
+        for handle, state in list(cache.linker.prefetches.items()):
+            is_arrival = state.lookup_future is not None and handle not in self._loads
+            if not is_arrival:
+                cache.linker.release_request(handle)
+        for load in self._loads.values():
+            load.stay.hit_end = max(load.stay.hit_end, load.end)
 
-        # SGLang locks a request's prefix during its lookup. A probe would thus take room that a load is counting on.
-        all_have_slots = all(state.lookup_future is None for state in cache.linker.prefetches.values())
-        if all_have_slots:
-            self._look_up(cache, [waiting for waiting in head if waiting.state is _State.DUE], _State.PROBING)
+    def reset(self) -> None:
+        """Leave all queued requests to SGLang, as misses. SGLang finishes the loads that it has begun."""
+        for request in list(self._stays):
+            self._forget(request)
+        self._loads.clear()
+        self._pass = _Pass()
 
-        ready = []
-        first_loading: _Waiting | None = None
-        for position, waiting in enumerate(head):
-            if waiting.state in (_State.DUE, _State.PROBING, _State.AWAITING_ROOM):
-                break
-
-            # A request that seems to lack pages after those polls waits for the next step's match.
-            if waiting.state is _State.LOADING or waiting.request.prefix_len < waiting.expected_tokens:
-                first_loading = first_loading or waiting
-                continue
-
-            # A request would otherwise take the place in the batch that a more urgent one needs after its load.
-            has_priorities = self._scheduler.enable_priority_scheduling
-            is_outranked = has_priorities and first_loading and self._rank(first_loading) < self._rank(waiting)
-            if is_outranked and position >= free_places:
-                break
-            ready.append(waiting)
-        return ready
-
-    def _walk(
-        self, cache: Any, queue: list[_Waiting], running: list[Any], free_places: int, locks: contextlib.ExitStack
-    ) -> tuple[list[_Waiting], list[_Waiting]]:
-        """Match the head of the queue. Returns that head, and its requests that may load now."""
-        room = _Room(self._scheduler, cache, running)
-        copied_tokens = sum(waiting.copied_tokens for waiting in queue if waiting.state is _State.LOADING)
-
-        # Nothing will make more room in an idle engine, so its first request loads whatever the estimate says.
-        has_transfers = cache.linker.prefetches or cache.linker.pending_offloads
-        is_idle = not (running or has_transfers or self._scheduler.disagg_prefill_transfer_queue)
-
-        head: list[_Waiting] = []
-        due: list[_Waiting] = []
-        lookahead = _LOOKAHEAD
-        fits = True  # once a request does not fit, no later one may take the room that it waits for
-        for waiting in queue:
-            # It has its room. It takes no place yet, or a few slow loads would keep everything else from starting.
-            if waiting.is_in_flight:
-                head.append(waiting)
-                continue
-
-            missing_tokens = _match(waiting, cache)
-            if fits:
-                fits = room.take(waiting.request, locks, must_fit=is_idle and not head)
-            waiting.fits = fits
-            may_load = fits and self._may_copy(copied_tokens, missing_tokens)
-            if waiting.state is _State.AWAITING_ROOM and not may_load:
-                break
-
-            if missing_tokens and may_load:
-                waiting.copied_tokens = missing_tokens
-                copied_tokens += missing_tokens
-                due.append(waiting)
-            head.append(waiting)
-
-            free_places -= 1
-            if free_places < 0 or not may_load:
-                lookahead -= 1
-            if not lookahead:
-                break
-        return head, due
-
-    def _may_copy(self, copied_tokens: int, more_tokens: int) -> bool:
-        """Return whether another load may join those that copy from the node's RAM. One may have any size."""
-        if not (self._is_exclusive and copied_tokens and more_tokens):
-            return True
-        return bool(copied_tokens + more_tokens <= _EXCLUSIVE_LOAD_SHARE * self._scheduler.max_total_num_tokens)
-
-    def _look_up(self, cache: Any, requests: list[_Waiting], state: _State) -> None:
-        if not requests:
+    def _forget(self, request: Any) -> None:
+        stay = self._stays.pop(request, None)
+        if stay is None:
             return
+        self._loaded.discard(stay)
+        with logging_failure("ending a load"):
+            self._hits.end(request)
+
+    # Between two of SGLang's passes over its queue.
+
+    def step(self, cache: Any) -> None:
+        """Call this after SGLang's poll, and before it chooses a batch."""
+        self.update(cache)
+
+        # A request that SGLang accepts in its first step needs no prefetch.
+        waiting = []
+        for request in itertools.islice(itertools.chain(*self._queues()), _PREFETCH_WINDOW):
+            stay = self._stays.get(request)
+            if stay is None or request.cache_request_handle in cache.linker.prefetches:
+                continue
+            if stay.has_waited:
+                waiting.append(request)
+            stay.has_waited = True
+        with logging_failure("prefetch"):
+            self._hits.prefetch(waiting)
+
+    def update(self, cache: Any) -> None:
+        """Forget the requests that have left the queue, and notice the loads that have ended."""
+        last_pass, self._pass = self._pass, _Pass()
+
+        # SGLang may skip a loaded request, for example because its adapter has no slot. Then nothing waits for it.
+        if last_pass.has_held_back and not last_pass.has_reached_loaded:
+            self._loaded.clear()
+
+        for stay in last_pass.accepted:
+            if stay.request.owner_list is not self._scheduler.waiting_queue:
+                self._forget(stay.request)
+
+        # SGLang reports no abort to a linker, but its queues then have fewer requests than this class.
+        if len(self._stays) > self._count_queued():
+            for request in [request for request in self._stays if request.owner_list is None]:
+                self._forget(request)
+
+        self._collect_loads(cache)
+
+    def _queues(self) -> list[Any]:
+        """Return SGLang's queues, in the order of their turns. A prefill engine first waits for a decode engine."""
+        bootstrap = self._scheduler.disagg_prefill_bootstrap_queue
+        return [self._scheduler.waiting_queue] + ([bootstrap.queue] if bootstrap is not None else [])
+
+    def _count_queued(self) -> int:
+        bootstrap = self._scheduler.disagg_prefill_bootstrap_queue
+        return sum(map(len, self._queues())) + (len(bootstrap.room_waiters) if bootstrap is not None else 0)
+
+    def _collect_loads(self, cache: Any) -> None:
+        for handle in [handle for handle in self._loads if handle not in cache.linker.prefetches]:
+            stay = self._loads.pop(handle).stay
+            self._scheduler.running_batch.batch_is_full = False  # the load's memory may have been what filled it
+            if self._stays.get(stay.request) is stay:
+                self._loaded.add(stay)
+                with logging_failure("ending a load"):
+                    self._hits.end_load(stay.request)
+
+    # During a pass.
+
+    def present(self, cache: Any, request: Any, match: Any) -> Any:
+        """Return SGLang's MatchResult for a request, with what only the node has as a host hit."""
+        stay = self._stays.get(request)
+        if stay is None or not is_tree_node(match.last_device_node):
+            return match
+
+        # A match for ranking may include the prompt's last token, and then says nothing about a hit.
+        if stay.matched < match.device_prefix_len <= stay.max_hit:
+            stay.matched = match.device_prefix_len
+            stay.hit_end = max(stay.hit_end, saved_tokens(cache, match.last_device_node))
+
+        tokens = stay.hit_end - match.device_prefix_len
+        may_load = stay.loads < _MAX_LOADS and request.owner_list is self._scheduler.waiting_queue
+        return match._replace(host_hit_length=tokens) if tokens > 0 and may_load else match
+
+    def admit(self, adder: Any, request: Any, select: Select, state_slots: int) -> Any:
+        """Decide on the next request in SGLang's order, whose prefix SGLang has matched and locked.
+
+        Returns:
+            The shape of the request's prefill if it starts, which it never does with a host hit. Otherwise CONTINUE
+            to go on with the next request, or another AddReqResult to end the pass.
+        """
+        cache = adder.tree_cache
+        self._collect_loads(cache)  # with a prefetch_policy, SGLang also polls during the pass
+        if self._pass.adder is not adder:
+            self._pass.adder = adder
+            for handle in self._loads:
+                self._charge(adder, handle)
+
+        stay = self._stays.get(request)
+        if stay is None:
+            return _verdict(adder, select())
+
+        # SGLang has stopped waiting for the request's lookup or load, as the user's prefetch_policy says.
+        if request.cache_request_handle in cache.linker.prefetches:
+            stay.loads = _MAX_LOADS
+            return self._start_without_hit(adder, stay, select)
+
+        ahead = []
+        if stay in self._loaded:
+            self._loaded.remove(stay)
+            self._pass.has_reached_loaded = True
+        elif any(other.rank <= stay.rank for other in self._loaded):  # it could evict what they have loaded
+            self._pass.has_held_back = True
+            return self._pass_over(request)
+        else:
+            ahead = self._loading_ahead_of(stay)
+
+        if ahead and not self._has_place(adder, request, ahead):
+            return AddReqResult.OTHER
+        if request.host_hit_length:
+            return self._admit_hit(adder, stay, select, state_slots)
+
+        # A prefill in chunks would fill the passes after those loads, and so overtake them by its whole length.
+        shape = select()
+        if ahead and not isinstance(shape, AddReqResult) and shape.is_chunked:
+            return AddReqResult.OTHER
+        return self._start(adder, stay, shape)
+
+    def _loading_ahead_of(self, stay: _Stay) -> list[Any]:
+        """Return the loading requests to which a request must leave their places.
+
+        A load from a disk or a peer keeps its place only against less urgent requests. Otherwise a few slow loads
+        would keep everything else from starting.
+        """
+        ahead = []
+        for load in self._loads.values():
+            other = load.stay
+            keeps_place = other.rank < stay.rank or (other.rank == stay.rank and other.is_in_memory)
+            if keeps_place and other.request in self._stays:
+                ahead.append(other.request)
+        return ahead
+
+    def _has_place(self, adder: Any, request: Any, ahead: list[Any]) -> bool:
+        """Ask SGLang whether a request would have a place and an adapter's slot, had the loading ones started."""
+        scheduler, running = self._scheduler, adder.running_batch
+        starting = [*adder.can_run_list, *ahead]
+        if len(starting) >= scheduler.get_num_allocatable_reqs(len(running.reqs), running_batch=running):
+            return False
+        if not scheduler.enable_lora:
+            return True
+        adapters = {other.lora_id for other in (*running.reqs, *starting) if not other.finished()}
+        return bool(scheduler.can_schedule_lora_req(request, adapters))
+
+    def _admit_hit(self, adder: Any, stay: _Stay, select: Select, state_slots: int) -> Any:
+        """Start a request's load if SGLang would start the request."""
+        cache, request = adder.tree_cache, stay.request
+        tokens, prefix_len = request.host_hit_length, request.prefix_len
+
+        # The load also brings a window or a state, if the model has one.
+        windows = {window.window_sub_pool: min(tokens, window.sliding_window_size) for window in cache.linker._windows}
+        all_state_slots = state_slots + int(adder.memory_budget.has_state_slots)
+        shape = select(window_host_hit_lengths=windows, state_slots=all_state_slots)
+        if isinstance(shape, AddReqResult):
+            is_final = shape is AddReqResult.UNSCHEDULABLE or (shape is AddReqResult.NO_TOKEN and _is_idle(adder))
+            return self._refuse_hit(adder, stay, select) if is_final else shape
+
+        if not self._may_copy(tokens):
+            return AddReqResult.OTHER
+
+        # SGLang has freed states for the requests that it has accepted, and the load must not take one of them.
+        has_states = adder.memory_budget.prepare_state_slots(all_state_slots)
+        if not has_states:
+            return AddReqResult.NO_TOKEN
+
+        loaded_before = len(self._loaded)
+        self._begin_load(cache, _Load(stay, tokens, prefix_len + tokens, state_slots))
+
+        is_lost = stay in self._loaded and stay.hit_end <= prefix_len and request.prefix_len == prefix_len
+        if is_lost:
+            self._loaded.remove(stay)
+            return self._start_without_hit(adder, stay, select)
+        if len(self._loaded) > loaded_before:  # a load has just ended, and its request has the next turn
+            return AddReqResult.OTHER
+        self._charge(adder, request.cache_request_handle)
+        return self._pass_over(request)
+
+    def _refuse_hit(self, adder: Any, stay: _Stay, select: Select) -> Any:
+        """Treat a hit for which no memory will become free as a miss, which needs no room for a window or a state."""
+        if _has_transfers(adder.tree_cache):  # SGLang does not know that they will give memory back
+            return AddReqResult.OTHER
+
+        shape = select(host_hit_length=0)
+        if isinstance(shape, AddReqResult):
+            return shape
+        stay.loads = _MAX_LOADS
+        return self._start_without_hit(adder, stay, select)
+
+    def _may_copy(self, tokens: int) -> bool:
+        """Return whether another load may join those that copy from the node's RAM. One may have any size."""
+        if not self._is_exclusive:
+            return True
+        copying = sum(load.tokens for load in self._loads.values() if load.stay.is_in_memory)
+        return not copying or copying + tokens <= _EXCLUSIVE_LOAD_SHARE * self._scheduler.max_total_num_tokens
+
+    def _begin_load(self, cache: Any, load: _Load) -> None:
+        """Look a request up again, and load what that finds. The node may have lost the hit since the arrival."""
+        stay = load.stay
+        stay.loads += 1
+        stay.hit_end = stay.matched = 0
+        self._loads[stay.request.cache_request_handle] = load
 
         self.is_looking_up = True
         try:
-            for waiting in requests:
-                waiting.state = state
-                cache.linker.prefetch(waiting.request)
+            cache.linker.prefetch(stay.request)
         finally:
             self.is_looking_up = False
 
         # The presence index answers most lookups at once, so polling again saves them a step.
         cache.linker.check_prefetch_events()
-        self._update(cache)
+        self._collect_loads(cache)
 
-    def _running(self) -> list[Any]:
-        """Return the requests that have started. SGLang has yet to merge the last prefill into its running batch."""
-        scheduler = self._scheduler
-        last = scheduler.last_batch.reqs if scheduler.last_batch else ()
-        requests = {*scheduler.running_batch.reqs, *last, scheduler.chunked_req}
-        return [request for request in requests if request is not None and not request.finished()]
+    def _charge(self, adder: Any, handle: Any) -> None:
+        """Charge SGLang's budget for this pass with the memory that a loading request has yet to take."""
+        load, state = self._loads[handle], adder.tree_cache.linker.prefetches[handle]
+        if state.discard:
+            return
 
+        has_slots = state.lookup_future is None
+        held_tokens = len(state.key) if has_slots else state.device_hit_len
+        missing_state = adder.memory_budget.has_state_slots and not has_slots
+        adder.memory_budget.reserve(
+            len(state.req.full_untruncated_fill_ids) - held_tokens,
+            adder._swa_new_tokens(state.req),
+            state_slots=load.state_slots + int(missing_state),
+            chunk_limit=adder.rem_chunk_tokens,
+        )
 
-def _match(waiting: _Waiting, cache: Any) -> int:
-    """Match a request against SGLang's tree. Returns how many tokens to look up, or 0 if the request is now DONE."""
-    request = waiting.request
-    limit = max_hit_tokens(request, cache)
-    _match_prefix(request, cache)
+    def _pass_over(self, request: Any) -> Any:
+        self._scheduler._drop_unadmitted_match(request)  # SGLang does this only for a request that ends its pass
+        return AddReqResult.CONTINUE
 
-    if waiting.state is _State.DONE and request.prefix_len < waiting.expected_tokens:
-        waiting.state = _State.DUE
-    if waiting.loads >= _MAX_LOADS or request.prefix_len >= limit:
-        waiting.state = _State.DONE
-    waiting.expected_tokens = request.prefix_len
-    return 0 if waiting.state is _State.DONE else int(limit - request.prefix_len)
+    def _start_without_hit(self, adder: Any, stay: _Stay, select: Select) -> Any:
+        """Let a request that may have been matched with a host hit compute that hit."""
+        # SGLang keeps a part of a bidirectional prefix only together with a hit, so it must match the request again.
+        request = stay.request
+        if request.host_hit_length and 0 < request.prefix_len < request.bidir_prefix_len:
+            return AddReqResult.OTHER
+        request.host_hit_length = 0
+        return self._start(adder, stay, select(host_hit_length=0))
 
-
-def _match_prefix(request: Any, cache: Any) -> None:
-    """Update a request's prefix_len and last_node."""
-    from sglang.srt.mem_cache.common import match_kv_cache  # late, so that the startup check reports its absence
-
-    tokens = request.full_untruncated_fill_ids
-    match_kv_cache(request, cache, tokens, max_prefix_len=request._compute_max_prefix_len(len(tokens)))
-
-
-class _Room:
-    """What each of SGLang's pools must still provide in one step's plan, in slots: tokens, or recurrent states."""
-
-    def __init__(self, scheduler: Any, cache: Any, running: list[Any]) -> None:
-        """Begin with the needs of the running and the loading requests. SGLang cannot retract a load for them."""
-        self._scheduler = scheduler
-        self._cache = cache
-        self._needed = {pool: self._reserve(pool, running) for pool in cache.tree_components}
-
-        for state in cache.linker.prefetches.values():
-            has_slots = state.lookup_future is None
-            if not state.discard:
-                self._charge(state.req, len(state.key) if has_slots else state.device_hit_len)
-
-    def take(self, request: Any, locks: contextlib.ExitStack, must_fit: bool) -> bool:
-        """Add a request that has just been matched, and return whether it fits. If so, locks holds its prefix."""
-        # A locked prefix no longer counts as room, so it is charged once however many requests share it.
-        with contextlib.ExitStack() as own_lock:
-            if is_tree_node(request.last_node):
-                own_lock.callback(lock(self._cache, request.last_node))
-            self._charge(request, request.prefix_len)
-
-            fits = must_fit or self._suffices()
-            if fits:
-                locks.push(own_lock.pop_all())
-        return fits
-
-    def _charge(self, request: Any, held_tokens: int) -> None:
-        """Add what a request needs, beyond a prefix that has its slots, to load or compute its prompt and to reply."""
-        prompt_tokens = len(request.full_untruncated_fill_ids) - held_tokens
-        for pool in self._needed:
-            self._needed[pool] += self._slots(pool, prompt_tokens + _reply_tokens(request))
-
-    def _suffices(self) -> bool:
-        cache = self._cache
-        for pool, slots in self._needed.items():
-            if slots > cache._pool_available(pool) + cache.tree_core.component_evictable_size(pool):
-                return False
-        return True
-
-    def _reserve(self, pool: Any, running: list[Any]) -> int:
-        if pool.name == "MAMBA":
-            return len(running)  # each may leave a checkpoint in the tree, and take a new state
-
-        # SGLang expects replies to end early, and retracts requests if they do not. But the last one must fit.
-        replies = [self._slots(pool, _reply_tokens(request)) for request in running]
-        expected = int(sum(replies) * self._scheduler.new_token_ratio_tracker.current)
-        decode = max([expected, *replies]) + len(running) * self._cache.page_size
-
-        prefill = unfinished_prefill(self._scheduler)
-        if pool.name != "FULL":  # a window's pool holds one chunk at a time
-            prefill = min(prefill, self._scheduler.chunked_prefill_size or prefill)
-        return int(decode + prefill)
-
-    def _slots(self, pool: Any, tokens: int) -> int:
-        """Return the slots of a pool that a request needs for so many further tokens."""
-        page = self._cache.page_size
-        if pool.name == "MAMBA":
-            return _STATES_PER_REQUEST
-        if pool.name != "FULL":
-            tokens = min(tokens, self._cache.components[pool].sliding_window_size + page)
-        return int(-(-tokens // page) * page)
+    def _start(self, adder: Any, stay: _Stay, shape: Any) -> Any:
+        if not isinstance(shape, AddReqResult):
+            self._pass.accepted.append(stay)
+        return _verdict(adder, shape)
 
 
-def _reply_tokens(request: Any) -> int:
-    from sglang.srt.beam_search.batch_tail import beam_decode_budget
+def without_admission(select: Select, host_hit_length: int) -> Any:
+    """Answer in place of `Admission.admit` after `reset`. A request that has been matched with a hit waits a step."""
+    return AddReqResult.OTHER if host_hit_length else select()
 
-    remaining = request.sampling_params.max_new_tokens - len(request.output_ids)
-    return int(beam_decode_budget(request, max(min(remaining, _MAX_REPLY_TOKENS), 0)))
+
+def _verdict(adder: Any, shape: Any) -> Any:
+    """Return SGLang's own answer, unless that would abort a request for memory that transfers will give back."""
+    if shape is AddReqResult.UNSCHEDULABLE and _has_transfers(adder.tree_cache):
+        return AddReqResult.OTHER
+    return shape
+
+
+def _has_transfers(cache: Any) -> bool:
+    return bool(cache.linker.prefetches or cache.linker.pending_offloads)
+
+
+def _is_idle(adder: Any) -> bool:
+    """Return whether no request holds memory that another could wait for."""
+    return not (adder.can_run_list or adder.running_batch.reqs or adder.kv_awaiting_transfer)

@@ -20,7 +20,7 @@ from concurrent import futures
 from concurrent.futures import Future
 from typing import Any
 
-from kvtier._integration.logs import log_failure
+from kvtier._integration.logs import log_failure, logging_failure
 from kvtier.sglang import keys, metrics
 from kvtier.sglang.saves import Permit, Saves
 from kvtier.sglang.transfers import Transfers
@@ -152,16 +152,18 @@ class ExclusiveCache:
         self._revoked = revoked = threading.Event()
         try:
             result = run_eviction()
-            self._wait_for_saves()
+            with logging_failure("saving evicted pages"):
+                self._wait_for_saves()
         finally:
             revoked.set()
             self._revoked = None
             leaving, self._leaving = self._leaving, []
 
-        for each in leaving:
-            if not (each.result.done() and each.result.result()):
-                metrics.count_unsaved_blocks(each.span.end - each.span.start)
-                self._unmark(each.entry)  # the node may still have a part of it
+        with logging_failure("saving evicted pages"):
+            for each in leaving:
+                if not (each.result.done() and each.result.result()):
+                    metrics.count_unsaved_blocks(each.span.end - each.span.start)
+                    self._unmark(each.entry)  # the node may still have a part of it
         return result
 
     def _wait_for_saves(self) -> None:

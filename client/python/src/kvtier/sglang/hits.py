@@ -30,12 +30,11 @@ from kvtier.sglang import metrics
 from kvtier.sglang.transfers import MISS, Found, Transfers
 from kvtier.types import BLOCK_HASH_BYTES, LoadKey, Tier
 
-# The queued requests to prefetch for. The node also limits the bytes, by the tenant's prefetch budget.
-_PREFETCH_WINDOW = 32
-
 # A load's key crosses a collective as two signed integers.
 _ID_OFFSET = 1 << 63
 _ABSTAIN = (1 << 63) - 1
+
+_NO_KEY = LoadKey(1, 0)  # of a miss, which reads nothing
 
 
 @dataclass(frozen=True)
@@ -100,8 +99,8 @@ class _Hit:
     arrival: float = field(default_factory=time.time)
 
     # Written by the scheduler thread.
-    prompt: Prompt | None = None  # as of the latest lookup, including the one that is declined on arrival
-    has_lookup: bool = False  # only the first counts in the node's hit rate
+    prompt: Prompt | None = None  # as of the latest lookup
+    is_due: bool = False  # SGLang has accepted the request, so that it now waits only for its load
     needs_end: bool = False  # the decision thread has been given the hit since `end_load`
     # Its latest lookup may get a decision, even after `end_load` if another rank has failed to start that lookup.
     awaits_decision: bool = False
@@ -116,7 +115,7 @@ class _Hit:
 
     # Written by several.
     end: int = 0  # of the prefix that the request will not compute, as far as that is known
-    needs_prefetch: bool = True
+    needs_prefetch: bool = False
 
 
 def unfinished_prefill(scheduler: Any) -> int:
@@ -201,12 +200,6 @@ class Hits:
         self.end(request)
         self._hits[request] = _Hit(len(request.origin_input_ids) + len(request.output_ids))
 
-    def arrive(self, request: Any, prompt: Prompt) -> None:
-        """Note what a request lacks on arrival."""
-        if (hit := self._hits.get(request)) is not None:
-            hit.prompt = prompt
-            hit.end = prompt.first
-
     def on_load_failed(self, request: Any, end: int) -> None:
         """Note that a load up to a block has failed. Any thread may call this."""
         if (hit := self._hits.get(request)) is not None:
@@ -214,21 +207,21 @@ class Hits:
 
     def end_load(self, request: Any) -> None:
         """Free what a request holds on the node, once all ranks have ended its load or found nothing to load."""
-        hit = self._hits.get(request)
-        if hit is None:
-            return
+        if (hit := self._hits.get(request)) is not None:
+            self._end_load(hit)
+
+    def end(self, request: Any) -> None:
+        """Forget a request that has left the queue. Idempotent."""
+        if (hit := self._hits.pop(request, None)) is not None:
+            hit.has_ended = True
+            hit.needs_end |= hit.awaits_decision
+            self._end_load(hit)
+
+    def _end_load(self, hit: _Hit) -> None:
         hit.needs_prefetch = False
         if hit.needs_end:
             hit.needs_end = False
             self._submit(self._release, hit)
-
-    def end(self, request: Any) -> None:
-        """Forget a request that has left the queue. Idempotent."""
-        if (hit := self._hits.get(request)) is not None:
-            hit.has_ended = True
-            hit.needs_end |= hit.awaits_decision
-            self.end_load(request)
-            del self._hits[request]
 
     def close(self) -> None:
         self._thread.shutdown()
@@ -238,29 +231,34 @@ class Hits:
 
     # Lookups.
 
-    def lookup(self, request: Any, prompt: Prompt) -> Future[Answer]:
-        """Start a lookup. It waits for a decision only if the hit is on a disk or a peer.
+    def lookup(self, request: Any, prompt: Prompt, is_due: bool) -> Future[Answer]:
+        """Start a lookup. is_due says that a load follows it, so that a hit on a disk or a peer needs its decision.
 
         Raises:
             UnavailableError: The node is down or hung.
         """
         hit = self._hits.get(request) or _Hit()
-        counted = self._decides and not hit.has_lookup
+        counted = self._decides and hit.prompt is None  # only the first lookup counts in the node's hit rate
         finding = self._transfers.lookup(prompt.hashes, prompt.first, counted)
-        hit.has_lookup = True
+        hit.is_due = is_due
         hit.prompt = prompt
-        hit.needs_prefetch = True
 
         is_in_memory = finding.done() and finding.result().source is Tier.RAM
-        hit.awaits_decision = self._decides and not is_in_memory
+        hit.awaits_decision = self._decides and is_due and not is_in_memory
         hit.needs_end |= hit.awaits_decision
 
         # SGLang cannot cancel the lookup, but its calls are bounded.
         answer: Future[Answer] = self._transfers.track(Future())
         answer.set_running_or_notify_cancel()
 
-        def finish(found: Found, key: LoadKey) -> None:
+        def finish(choose: Callable[[], tuple[Found, LoadKey]]) -> None:
+            try:
+                found, key = choose()
+            except Exception as e:  # all ranks wait for the answer
+                log_failure("lookup", e)
+                found, key = MISS, _NO_KEY
             hit.end = prompt.first + found.longest
+            hit.needs_prefetch = found.longest > 0 and not is_due
             answer.set_result(Answer(found, request, prompt, key))
 
         def on_found(_: object) -> None:
@@ -269,10 +267,10 @@ class Hits:
             if hit.failed_end is not None and prompt.first + found.longest >= hit.failed_end:
                 found = MISS
 
-            if self._decides and found.source is not Tier.RAM:
-                self._thread.submit(lambda: finish(*self._admit(hit, prompt, found)))
+            if self._decides and is_due and found.source is not Tier.RAM:
+                self._thread.submit(finish, lambda: self._admit(hit, prompt, found))
             else:
-                finish(found, self._new_key(hit, found.longest))
+                finish(lambda: (found, self._new_key(hit, found.longest)))
 
         finding.add_done_callback(on_found)
         return answer
@@ -282,13 +280,13 @@ class Hits:
 
     # Prefetches.
 
-    def prefetch(self, held: Sequence[Any]) -> None:
-        """Decide on the first requests that cannot load yet, and prefetch their hits, unless that is under way."""
+    def prefetch(self, waiting: Sequence[Any]) -> None:
+        """Decide on requests that SGLang has yet to accept, and prefetch their hits, unless that is under way."""
         is_busy = self._prefetching is not None and not self._prefetching.done()
         if not self._decides or is_busy or not self._link.client.attached:
             return
 
-        hits = [self._hits[request] for request in held[:_PREFETCH_WINDOW]]
+        hits = [self._hits[request] for request in waiting if request in self._hits]
         due = [hit for hit in hits if hit.needs_prefetch and hit.prompt is not None]
         if self._is_ram_full:
             due = [hit for hit in due if not hit.needs_end]  # only new arrivals, which still need their decision
@@ -334,7 +332,7 @@ class Hits:
         self._is_ram_full = ticket.refused > 0
 
     def _admit(self, hit: _Hit, prompt: Prompt, found: Found) -> tuple[Found, LoadKey]:
-        """Return what to load of a hit that is not in memory, and the key of its reads. Never raises."""
+        """Return what to load of a hit that is not in memory, and the key of its reads."""
         if hit.has_ended:  # nothing would end the load
             return MISS, self._new_key(hit, 0)
 
@@ -389,8 +387,8 @@ class Hits:
         rate = self._rate.tokens_per_second
         worthwhile_wait = max_wait(blocks * self._block_tokens / rate, queued_tokens / rate, loads)
 
-        # A load that runs into its timeout only wastes reads. A prefetch has a head start until the first lookup.
-        head_start = 0 if hit.has_lookup else queued_tokens / rate
+        # A load that runs into its timeout only wastes reads. A prefetch has a head start until its turn.
+        head_start = 0 if hit.is_due else queued_tokens / rate
         return min(worthwhile_wait, max(head_start + self._load_timeout, MIN_WAIT))
 
     def _release(self, hit: _Hit) -> None:

@@ -6,10 +6,11 @@
 
 The linker uses SGLang's prefetch mode. A queued request's prefix is loaded into slots of its own,
 and joins the radix tree only if every rank has read every page. Otherwise SGLang computes it. The
-forward pass never calls the linker. `admission` chooses when a request loads, and `hits` whether.
+forward pass never calls the linker. SGLang's scheduler chooses when a request loads (see
+`admission`), and `hits` chooses whether.
 
-SGLang runs one linker per rank and keeps them in step with collectives. So no method may raise, and
-a method whose result the ranks do not compare must return the same on all of them.
+SGLang runs one linker per rank and keeps them in step with collectives. So no method or hook may
+raise, and one whose result the ranks do not compare must return the same on all of them.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from kvtier._integration.admission import LOAD_TIMEOUT
 from kvtier._integration.compat import SGLANG_LINKER
 from kvtier._integration.jobs import Turn
 from kvtier._integration.link import NodeLink
-from kvtier._integration.logs import log_failure
+from kvtier._integration.logs import log_failure, logging_failure
 from kvtier._integration.nans import describe_coverage
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.prefill import PrefillRate
@@ -42,7 +43,7 @@ from kvtier._integration.settings import CommonSettings, Options
 from kvtier._integration.trust import RequestPolicy, RequestSettings
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.sglang import callers, keys, metrics, side_state, weights
-from kvtier.sglang.admission import Admission
+from kvtier.sglang.admission import Admission, without_admission
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.exclusive import ExclusiveCache
 from kvtier.sglang.hit_limit import max_hit_tokens
@@ -70,14 +71,17 @@ _ADDER = "managers.scheduler_components.prefill_admission.PrefillAdder"
 _HOOKED = {
     f"{_WRAPPER}.commit_completed_offloads": ("self", "successes"),
     f"{_WRAPPER}.prefetch": ("self", "req"),
-    f"{_WRAPPER}.check_prefetch_progress": ("self", "request"),
+    f"{_CACHE}.match_prefix": ("self", "params"),
     f"{_CACHE}.insert": ("self", "params"),
     f"{_CACHE}.check_hicache_events": ("self",),
     f"{_CACHE}._evict": ("self", "params", "demand", "satisfied"),
     f"{_CACHE}._evict_device_leaf": ("self", "node_id", "tracker"),
     f"{_BATCH}.check_decode_mem": ("self", "selected_indices"),
     f"{_SCHEDULER}.process_paused_linker_io": ("self",),
-    f"{_ADDER}.preempt_to_schedule": ("self", "req", "request_retirer"),
+    f"{_ADDER}._select_prefill_admission": (
+        *("self", "req", "total_tokens", "host_hit_length", "window_host_hit_lengths"),
+        *("truncation_align_size", "has_chunked_req", "state_slots"),
+    ),
 }
 
 
@@ -91,36 +95,48 @@ def _linker_of(wrapper: Any) -> KvtierLinker | None:
     return linker if is_running else None
 
 
+def _admission_of(cache: Any) -> Admission | None:
+    linker = _linker_of(getattr(cache, "linker", None))
+    return linker._admission if linker is not None else None
+
+
+def _give_up(admission: Admission, error: Exception) -> None:
+    """Let the queued requests compute their hits. All ranks get here together; `admission` says why."""
+    log_failure("admitting the queued requests", error)
+    admission.reset()
+
+
 def _on_offloads_committed(wrapper: Any, successes: list[bool]) -> None:
     if linker := _linker_of(wrapper):
-        linker._saves.settle(wrapper.cache, successes)
+        with logging_failure("ending a save"):
+            linker._saves.settle(wrapper.cache, successes)
 
 
 def _on_inserted(result: Any, cache: Any, params: Any) -> None:
     linker = _linker_of(cache.linker)
     if linker is None:
         return
-    try:
+    with logging_failure("following SGLang's cache"):
         # SGLang has locked the tree node for `publish_inserted_kv`, which does nothing. A decode engine might
         # never poll to find that out.
         cache.linker._finish_publications(len(cache.linker.pending_publications))
         if result.last_device_node is not None:
             linker._inserted(cache, params, result)
-    except Exception as e:
-        log_failure("following SGLang's cache", e)
 
 
 def _on_enqueued(wrapper: Any, req: Any) -> None:
-    """SGLang is about to queue a request, or `Admission` is looking one up."""
+    """SGLang is about to look up a request that it queues, or one that `Admission` loads."""
     linker = _linker_of(wrapper)
     if linker is None:
         return
-    if linker._admission is not None and not linker._admission.is_looking_up:
-        linker._admission.enqueue(req)
-    try:
+    admission = linker._admission
+    if admission is not None and not admission.is_looking_up:
+        try:
+            admission.enqueue(wrapper.cache, req)
+        except Exception as e:
+            _give_up(admission, e)
+    with logging_failure("lookup"):
         linker._purges.begin(req)
-    except Exception as e:
-        log_failure("lookup", e)
 
 
 def _poll(poll: Callable[[Any], None], cache: Any) -> None:
@@ -135,25 +151,42 @@ def _poll(poll: Callable[[Any], None], cache: Any) -> None:
 
 def _on_paused(scheduler: Any) -> None:
     """SGLang is paused. It no longer polls its loads, but would refuse to flush until they have ended."""
-    linker = _linker_of(scheduler.tree_cache.linker)
-    if linker is not None and scheduler.tree_cache.linker.prefetches:
-        linker._end_transfers(scheduler.tree_cache)
+    cache = scheduler.tree_cache
+    linker = _linker_of(getattr(cache, "linker", None))
+    if linker is None or linker._admission is None:
+        return
+    try:
+        if cache.linker.prefetches:
+            linker._end_transfers(cache)
+        linker._admission.update(cache)  # requests can be aborted during a pause
+    except Exception as e:
+        _give_up(linker._admission, e)
 
 
-def _preempt(preempt: Callable[[Any, Any, Any], bool], adder: Any, req: Any, request_retirer: Any) -> bool:
-    """SGLang preempts running requests for a queued one, before it asks whether that may start."""
-    linker = _linker_of(adder.tree_cache.linker)
-    if linker is not None and linker._admission is not None and not linker._admission.may_preempt(req):
-        return False
-    return preempt(adder, req, request_retirer)
+def _match(match: Callable[[Any, Any], Any], cache: Any, params: Any) -> Any:
+    """SGLang matches a prefix against its tree, to rank a request or to start it."""
+    result = match(cache, params)
+    admission = _admission_of(cache)
+    if admission is None:
+        return result
+    try:
+        return admission.present(cache, params.req, result)
+    except Exception as e:
+        _give_up(admission, e)
+        return result
 
 
-def _may_start(has_ended: Callable[[Any, Any], bool], wrapper: Any, request: Any) -> bool:
-    """SGLang asks whether a queued request's load has ended. request is its handle."""
-    linker = _linker_of(wrapper)
-    if linker is not None and linker._admission is not None and linker._admission.is_held(request):
-        return False
-    return has_ended(wrapper, request)
+def _select(select: Callable[..., Any], adder: Any, req: Any, **options: Any) -> Any:
+    """SGLang decides whether the next request in its order has room, and how much of it to prefill."""
+    select_request = functools.partial(select, adder, req, **options)
+    admission = _admission_of(adder.tree_cache)
+    if admission is None:
+        return select_request()
+    try:
+        return admission.admit(adder, req, select_request, options["state_slots"])
+    except Exception as e:
+        _give_up(admission, e)
+        return without_admission(select_request, options["host_hit_length"])
 
 
 def _can_decode(has_room: Callable[[Any, Any], bool], batch: Any, selected_indices: list[int] | None = None) -> bool:
@@ -164,11 +197,12 @@ def _can_decode(has_room: Callable[[Any, Any], bool], batch: Any, selected_indic
         return fits
 
     # A retraction costs less than ending all transfers. But SGLang aborts the last request, and any that cannot resume.
-    is_last_request = selected_indices is not None and len(selected_indices) == 1
-    can_all_resume = all(req.beam_group is None and req.resumable_by_reprefill for req in batch.reqs)
-    if can_all_resume and not is_last_request:
-        return fits
-    linker._end_transfers(batch.tree_cache)
+    with logging_failure("ending the transfers"):
+        is_last_request = selected_indices is not None and len(selected_indices) == 1
+        can_all_resume = all(req.beam_group is None and req.resumable_by_reprefill for req in batch.reqs)
+        if can_all_resume and not is_last_request:
+            return fits
+        linker._end_transfers(batch.tree_cache)
     return has_room(batch, selected_indices)
 
 
@@ -184,10 +218,8 @@ def _on_leaf_evicted(cache: Any, node_id: int, tracker: Any) -> None:
     linker = _linker_of(cache.linker)
     if linker is None or linker._exclusive is None:
         return
-    try:
+    with logging_failure("saving evicted pages"):  # only reading the tree can fail, and does so on all ranks
         linker._exclusive.on_leaf_evicted(cache, node_id)
-    except Exception as e:  # in reading the tree, so on all ranks
-        log_failure("saving evicted pages", e)
 
 
 class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
@@ -259,8 +291,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         observe(f"{_WRAPPER}.prefetch", _on_enqueued)
         observe(f"{_SCHEDULER}.process_paused_linker_io", _on_paused)
         wrap(f"{_CACHE}.check_hicache_events", _poll)
-        wrap(f"{_ADDER}.preempt_to_schedule", _preempt)
-        wrap(f"{_WRAPPER}.check_prefetch_progress", _may_start)
+        wrap(f"{_CACHE}.match_prefix", _match)
+        wrap(f"{_ADDER}._select_prefill_admission", _select)
         wrap(f"{_BATCH}.check_decode_mem", _can_decode)
         if is_exclusive:
             wrap(f"{_CACHE}._evict", _evict)
@@ -348,40 +380,36 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     def _step(self, cache: Any) -> None:
         """Never raises."""
         if self._exclusive is not None:
-            try:
+            with logging_failure("following SGLang's cache"):
                 self._exclusive.step(cache)
-            except Exception as e:
-                log_failure("following SGLang's cache", e)
 
-        # A paused engine polls its offloads, but must start no load: it may be about to flush.
+        # A paused engine polls its offloads, but chooses no batch.
         scheduler = weights.scheduler()
         if self._admission is None or scheduler.pause_state.paused:
             return
-        try:
+        with logging_failure("measuring the prefill rate"):
             self._timer.on_step(scheduler.last_batch, time.monotonic())
+        try:
             self._admission.step(cache)
-        except Exception as e:  # in reading the queue or the tree, so on all ranks
-            log_failure("admitting the queued requests", e)
-            self._admission.reset()
+        except Exception as e:
+            _give_up(self._admission, e)
 
     def _end_transfers(self, cache: Any) -> None:
-        """Cancel the lookups and loads, and wait for the saves, so that the linker holds none of SGLang's slots."""
+        """Cancel the loads, and wait for the lookups and saves, so that the linker holds none of SGLang's slots."""
         assert self._transfers is not None
         wrapper = cache.linker
-        for handle in list(wrapper.prefetches):
-            wrapper.release_request(handle)
+        if self._admission is not None:
+            self._admission.cancel_loads(cache)
         self._transfers.wait()
 
         if wrapper.pending_offloads:
             cache._commit_linker_offloads()
         wrapper.check_prefetch_events()
-        if self._admission is not None:
-            self._admission.on_cancelled()
 
     # Lookups.
 
     def submit_lookup(self, rid: str, transfers: list[Any], peer_hint: str | None = None) -> Future[Answer] | None:
-        """Start looking for the restorable prefix lengths. None is a miss, and also the answer on arrival."""
+        """Start looking for the restorable prefix lengths. None is a miss."""
         if self._transfers is None:
             return None
         try:
@@ -389,12 +417,10 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             hashes = keys.hash_keys(chain.keys)
             prompt = Prompt(hashes[: _usable_blocks(chain) * BLOCK_HASH_BYTES], chain.first)
             if self._admission is not None and self._admission.is_looking_up:
-                return self._hits.lookup(chain.request, prompt)
+                return self._hits.lookup(chain.request, prompt, is_due=True)
 
             self._record(self._session_of(chain), hashes[: chain.first * BLOCK_HASH_BYTES], prompt=hashes)
-            if self._admission is None:
-                return self._hits.lookup(chain.request, prompt)
-            self._hits.arrive(chain.request, prompt)
+            return self._hits.lookup(chain.request, prompt, is_due=self._admission is None)
         except Exception as e:
             log_failure("lookup", e)
         return None
@@ -421,11 +447,16 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         # Count the hit as used, or the saves of the pages that it displaces might evict it from the node.
         prompt, end = result.prompt, result.prompt.first + pages
         if self._exclusive is not None:
-            self._transfers.touch(prompt.hashes[: end * BLOCK_HASH_BYTES], prompt.first)
+            with logging_failure("lookup"):
+                self._transfers.touch(prompt.hashes[: end * BLOCK_HASH_BYTES], prompt.first)
 
         if self._admission is not None:
-            has_room = self._admission.on_hit(result.request, end * self._page_tokens, is_in_memory)
-            if not has_room:
+            try:
+                is_due = self._admission.on_hit(result.request, end * self._page_tokens, is_in_memory)
+            except Exception as e:
+                _give_up(self._admission, e)
+                is_due = False
+            if not is_due:
                 return 0, None
 
         return pages, functools.partial(self._load, Turn(key, result.source))

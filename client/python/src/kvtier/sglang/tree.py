@@ -119,6 +119,13 @@ def is_tree_node(node: Any) -> bool:
     return isinstance(node, int)
 
 
+def saved_tokens(cache: Any, node: int) -> int:
+    """Return the length of the path to a tree node, without the tree nodes at its end that have not been saved."""
+    path = Path(cache, node)
+    last_saved = next((span for span in reversed(path.spans) if path.is_saved(span)), None)
+    return int(last_saved.end * cache.page_size) if last_saved is not None else 0
+
+
 def lock(cache: Any, node: int) -> Callable[[], None]:
     """Keep SGLang from evicting the path to a tree node. Returns what unlocks it."""
     return functools.partial(cache.dec_lock_ref, node, cache.inc_lock_ref(node).to_dec_params())

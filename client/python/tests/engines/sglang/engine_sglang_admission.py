@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sglang_engine  # isort: split
 
+import cProfile
+import functools
 import random
 import threading
 from collections.abc import Callable, Iterator
@@ -16,13 +18,15 @@ from conftest import eventually
 from launcher import BINARY, Node
 from sglang.srt.managers.io_struct import AbortReq, ContinueGenerationReqInput, PauseGenerationReqInput
 from sglang.srt.managers.req import Req
+from sglang.srt.managers.scheduler_components import prefill_admission
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang_engine import PAGE_BYTES, PAGE_TOKENS, in_parent, metrics, on_ranks
 from sglang_stamps import StampingModel
 
 from kvtier._integration.admission import LOAD_TIMEOUT
 from kvtier.errors import NotFoundError
-from kvtier.sglang import admission, hits, tree
+from kvtier.sglang import admission, hits, transfers, tree
+from kvtier.sglang.exclusive import ExclusiveCache
 from kvtier.types import Admission, LoadKey
 
 DEVICE_PAGES = 128
@@ -227,12 +231,12 @@ def test_slow_loads_leave_room_for_a_running_request(run: Run, model: str, phase
 
 @pytest.mark.parametrize("count", [1, 2], ids=["the last request", "requests that cannot resume"])
 def test_request_that_outgrows_its_reserve_gets_the_slots_of_loads(run: Run, monkeypatch: Any, count: int) -> None:
-    monkeypatch.setattr(admission, "_MAX_REPLY_TOKENS", 0)
+    monkeypatch.setattr(prefill_admission, "CLIP_MAX_NEW_TOKENS", 0)
     monkeypatch.setattr(Req, "resumable_by_reprefill", count == 1)
-    reply = 4 * PAGE_TOKENS + 10
+    reply = 6 * PAGE_TOKENS + 10
 
     def scenario(server: Server) -> list[int]:
-        prompts = [text(seed, 60) for seed in range(2)]
+        prompts = [text(seed, 59) for seed in range(2)]
         server.store(*prompts)
         running = [server.engine.submit(text(("running", seed), 7 - 3 * count), reply=reply) for seed in range(count)]
         server.steps(3)
@@ -244,7 +248,7 @@ def test_request_that_outgrows_its_reserve_gets_the_slots_of_loads(run: Run, mon
         assert len(server.results("end_load")) == 2
         return server.resume(*waiting, *running)[:2]
 
-    assert run(scenario, ranks=2) == [60, 60]
+    assert run(scenario, ranks=2) == [59, 59]
 
 
 def test_hit_waits_for_the_pages_that_a_prefill_engine_is_sending(run: Run) -> None:
@@ -329,7 +333,121 @@ def test_step_matches_only_the_head_of_a_long_queue(run: Run, limit: str) -> Non
         server.steps(1)
         return len(matches)
 
-    assert run(scenario) <= admission._LOOKAHEAD
+    assert run(scenario) <= 1
+
+
+def test_step_calls_as_many_functions_behind_a_long_queue(run: Run) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.store(text("hit", 2))
+        for seed in range(4):
+            server.engine.submit(text(("running", seed), 1), reply=100)
+
+        counts = []
+        for arrivals in (40, 400):
+            for seed in range(arrivals):
+                server.engine.submit(text("hit" if seed % 2 else seed, 2))
+            server.steps(6)
+            server.engine.settle()
+            with cProfile.Profile() as profile:
+                server.engine.cache.check_hicache_events()
+            counts.append(sum(entry.callcount for entry in profile.getstats()))
+        return counts
+
+    short, long = run(scenario)
+    assert long == short
+
+
+@pytest.mark.parametrize("cache", ["write_through", "kvtier"])
+def test_lpm_ranks_a_stored_prefix_as_a_hit(node: Node, cache: str) -> None:
+    """The other prompts share a page that SGLang has. They would outrank a miss for as long as they keep arriving."""
+
+    def served_earlier() -> int:
+        flags = "--schedule-policy lpm"
+        engine = sglang_engine.start(BINARY, node, "dense", DEVICE_PAGES, cache, host_bytes=32 << 20, more=flags)
+        for seed in ("history", *range(4)):  # the others evict the first
+            engine.prefill(text(seed, 40))
+
+        others = [engine.submit(text("system", 2) + text(("other", seed), 8), reply=4) for seed in range(30)]
+        for _ in range(3):
+            engine.step()
+        turn = engine.submit(text("history", 40))
+        while not turn.output_ids:
+            engine.step()
+        assert turn.cached_tokens == 40 * PAGE_TOKENS
+        return sum(request.finished() for request in others)
+
+    assert sglang_engine.forked(served_earlier) <= 4
+
+
+def test_hits_share_the_batch_as_sglangs_estimate_of_replies_allows(run: Run, monkeypatch: Any) -> None:
+    monkeypatch.setattr(prefill_admission, "CLIP_MAX_NEW_TOKENS", 8)  # SGLANG_CLIP_MAX_NEW_TOKENS_ESTIMATION
+
+    def scenario(server: Server) -> int:
+        prompts = [text(seed, 4) for seed in range(12)]
+        server.store(*prompts)
+        for prompt in prompts:
+            server.engine.submit(prompt, reply=3000)
+        for _ in range(10):
+            server.engine.step()
+        return len(server.started) - len(prompts)
+
+    assert run(scenario, "dense", "--max-running-requests 16") == 12
+
+
+def test_loading_request_keeps_its_adapters_slot(run: Run) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.engine.limit_adapters(1)
+        server.engine.prefill(text("hit", 20), lora_id="a")
+        server.engine.flush()
+
+        server.hold_loads()
+        hit = server.engine.submit(text("hit", 20), lora_id="a")
+        later = server.engine.submit(text("later", 1), lora_id="b", reply=50)
+        server.steps(10)
+        assert later not in server.started
+        return server.resume(hit, later)
+
+    assert run(scenario) == [20, 0]
+
+
+@each_model
+def test_hits_that_the_node_has_lost_start_together_from_their_own_prefix(run: Run, model: str) -> None:
+    def scenario(server: Server) -> list[int]:
+        shared = text("shared", 2)
+        prompts = [shared[:-2] + text(seed, 1) for seed in range(3)]
+        server.store(*prompts)
+        server.engine.prefill(shared)
+        server.engine.step()
+
+        requests = [server.engine.submit(prompt) for prompt in prompts]
+        server.engine.settle()
+        server.engine.cache.check_hicache_events()
+        server.linker._transfers.lookup = lambda *_: transfers.finished(transfers.MISS)
+        server.engine.step()
+        assert all(request in server.started for request in requests)
+        return server.resume(*requests)
+
+    assert run(scenario, model) == [2, 2, 2]
+
+
+@pytest.mark.parametrize("verdict", ["NO_TOKEN", "UNSCHEDULABLE"])
+def test_hit_that_never_fits_is_computed(run: Run, monkeypatch: Any, verdict: str) -> None:
+    """A hit's window takes room that a miss does not need."""
+    select = prefill_admission.PrefillAdder._select_prefill_admission
+
+    @functools.wraps(select)
+    def refuse_windows(adder: Any, req: Any, **options: Any) -> Any:
+        if any(options["window_host_hit_lengths"].values()):
+            return prefill_admission.AddReqResult[verdict]
+        return select(adder, req, **options)
+
+    monkeypatch.setattr(prefill_admission.PrefillAdder, "_select_prefill_admission", refuse_windows)
+
+    def scenario(server: Server) -> list[int]:
+        server.store(text(1, 20))
+        return server.resume(server.engine.submit(text(1, 20)))
+
+    assert run(scenario, "window") == [0]
 
 
 def test_miss_starts_in_the_step_of_its_arrival(run: Run) -> None:
@@ -448,6 +566,21 @@ def test_ranks_load_with_one_key_and_a_distant_timeout(run: Run, fetch_timeout: 
     assert run(scenario, ranks=2, fetch_timeout=fetch_timeout)[1] == timeout
 
 
+def test_requests_that_arrive_during_a_pause_keep_their_hits(run: Run) -> None:
+    def scenario(server: Server) -> list[int]:
+        server.store(text(1, 20))
+        server.engine.inputs.append(PauseGenerationReqInput(mode="retract"))
+        server.steps(1)
+        requests = [server.engine.submit(text(seed, 20)) for seed in (1, 2)]
+        server.steps(1)
+        assert server.engine.scheduler.flush_cache()
+
+        server.engine.inputs.append(ContinueGenerationReqInput(torch_empty_cache=False))
+        return server.resume(*requests)
+
+    assert run(scenario, ranks=2) == [20, 0]
+
+
 def test_abort_ends_a_queued_load(run: Run) -> None:
     def scenario(server: Server) -> bool:
         server.store(text(1, 20))
@@ -481,6 +614,42 @@ def test_failed_load_is_repeated_only_for_a_shorter_hit(run: Run, cause: str, pa
         return server.resume(request), len(server.jobs)
 
     assert run(scenario) == ([pages], loads)
+
+
+# Exceptions.
+
+
+def raise_error(*_: Any, **__: Any) -> None:
+    raise RuntimeError("injected")
+
+
+def serve_hits_with_a_fault(server: Server, targets: list[tuple[type, str]], rank: int | None) -> None:
+    """Serve more hits than the engine holds, once for each method that raises on one rank, or on all."""
+    prompts = [text(seed, 40) for seed in range(4)]
+    server.store(*prompts)
+    for owner, name in targets:
+        with pytest.MonkeyPatch.context() as patch:
+            if rank in (None, server.engine.rank):
+                patch.setattr(owner, name, raise_error)
+            server.resume(*(server.engine.submit(prompt, reply=3) for prompt in prompts))
+        server.engine.flush()
+    assert server.resume(*(server.engine.submit(prompt) for prompt in prompts)) == [40] * len(prompts)
+
+
+def test_exception_in_a_hook_on_all_ranks_only_costs_hits(run: Run) -> None:
+    names = ("enqueue", "on_hit", "step", "present", "admit", "_charge", "_begin_load")
+    targets: list[tuple[type, str]] = [(admission.Admission, name) for name in names]
+    targets += [(ExclusiveCache, name) for name in ("step", "on_leaf_evicted", "inserted")]
+    run(lambda server: serve_hits_with_a_fault(server, targets, None), ranks=2, exclusive=True)
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_exception_in_what_differs_between_ranks_keeps_them_in_step(run: Run, rank: int) -> None:
+    names = ("begin", "lookup", "_new_key", "prefetch", "end_load", "end")
+    targets: list[tuple[type, str]] = [(hits.Hits, name) for name in names]
+    targets += [(transfers.Transfers, name) for name in ("lookup", "touch", "load")]
+    targets += [(hits.PrefillTimer, "on_step"), (ExclusiveCache, "_wait_for_saves")]
+    run(lambda server: serve_hits_with_a_fault(server, targets, rank), ranks=2, exclusive=True)
 
 
 # Decisions and prefetches.

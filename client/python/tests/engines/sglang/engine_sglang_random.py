@@ -4,7 +4,7 @@ A seed chooses the model, the engine's options, the requests, the faults and the
 seed has its own node and engine, so it replays alone: `make test-engine-sglang-traffic SEEDS=17`. Only what a full
 node evicts, and when the ranks notice a hung one, are beyond its control.
 
-These must hold:
+Every fifth seed runs a prefill engine, a draft model or DP attention. These must hold:
 
 - Bytes: every pass reads the pages, the window and the state that it would have computed.
 - Progress: every request ends, and only the driver aborts one.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import sglang_engine  # isort: split
 
+import dataclasses
 import os
 import random
 from collections import deque
@@ -25,6 +26,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import sglang_variants
 from conftest import eventually, lease_count, seeds
 from launcher import BINARY, Node
 from sglang.srt.managers import io_struct
@@ -38,6 +40,7 @@ MAX_STEPS_WITHOUT_A_PASS = 400
 CONVERSATIONS = 12
 NOT_STORED = {"kvtier": {"store": False}}
 PRIORITIES = "--enable-priority-scheduling"
+VARIANTS = ("prefill engine", "draft model", "DP attention", "prefill engine")
 
 
 @dataclass(frozen=True)
@@ -57,6 +60,7 @@ class Scenario:
     failures: float  # the share of loads and saves that fail
     has_controls: bool  # pauses, flushes, purges and new linkers
     node_fault: str | None  # "hang" or "restart"
+    variant: str | None = None  # one of VARIANTS
 
     @classmethod
     def of(cls, seed: int) -> Scenario:
@@ -73,7 +77,7 @@ class Scenario:
             rng.choice(("", "", "--disable-overlap-schedule")),
             rng.choice(policies),
         ]
-        return cls(
+        scenario = cls(
             seed,
             model,
             is_exclusive=bool(seed // 3 % 2),
@@ -88,6 +92,17 @@ class Scenario:
             has_controls=rng.random() < 0.6,
             node_fault=rng.choice((None, None, None, None, "restart", "restart", "hang")),
         )
+        return scenario.as_variant(VARIANTS[seed // 5 % len(VARIANTS)]) if seed % 5 == 4 else scenario
+
+    def as_variant(self, variant: str) -> Scenario:
+        """Return a similar scenario, without what the variant's stand-ins cannot do."""
+        flags = self.flags.replace("--enable-mixed-chunk", "")
+        scenario = dataclasses.replace(self, variant=variant, flags=flags, has_controls=False)
+        if variant == "draft model":  # the model stamps only the target's pages
+            return dataclasses.replace(scenario, model="dense")
+        if variant == "DP attention":  # each rank is a group, and `in_parent` would make one wait for the other
+            return dataclasses.replace(scenario, ranks=2, flags=f"{flags} --max-running-requests 8", node_fault=None)
+        return scenario
 
 
 class UnreliableTransfers:
@@ -141,20 +156,28 @@ class UnreliableTransfers:
 
 
 class Driver:
-    """One rank of an engine, and its clients. All ranks draw the same numbers from `rng`."""
+    """One rank of an engine, and its clients. All ranks of a group draw the same numbers from `rng`."""
 
     def __init__(self, scenario: Scenario, node: Node) -> None:
         os.environ["SGLANG_ENABLE_TREE_CACHE_SANITY_CHECK"] = "1"
         settings = {"staging_bytes": 1 << 20, "exclusive": scenario.is_exclusive, "prefetch_policy": scenario.policy}
         if scenario.node_fault == "hang":
             settings |= {"stall_timeout": None, "fetch_timeout": None}
+        engine_class, model_class = {
+            None: (sglang_engine.Engine, StampingModel),
+            "prefill engine": (sglang_variants.PrefillEngine, StampingModel),
+            "draft model": (sglang_variants.DraftEngine, sglang_variants.DraftModel),
+            "DP attention": (sglang_variants.AttentionGroup, StampingModel),
+        }[scenario.variant]
         self.engine = sglang_engine.start(
-            BINARY, node, scenario.model, scenario.pages, more=scenario.flags, extra=settings
+            BINARY, node, scenario.model, scenario.pages, more=scenario.flags, extra=settings, kind=engine_class
         )
         self.scenario = scenario
-        self.model = StampingModel(self.engine)
+        self.model = model_class(self.engine)
         self.transfers = self._unreliable_transfers()
         self.rng = random.Random(scenario.seed)
+        if isinstance(self.engine, sglang_variants.AttentionGroup):
+            self.rng = random.Random(f"{scenario.seed} group {self.engine.group}")
         self.live: dict[str, Any] = {}
         self._own_rng = random.Random(f"{scenario.seed} {self.engine.rank}")
         self._aborted: set[str] = set()
@@ -283,9 +306,12 @@ class Driver:
 
     def check_leaks(self) -> None:
         linker = self.transfers.linker
+        if isinstance(self.engine, sglang_variants.AttentionGroup):
+            self.engine.wait_for_other_groups(self.step)
         self.step()
         assert self.engine.cache.protected_size() == 0, "slots are locked"
-        assert not linker._admission._waiting
+        assert not linker._admission._stays
+        assert not linker._admission._loads
         assert not linker._hits._hits
         assert self.engine.scheduler.flush_cache()
 
