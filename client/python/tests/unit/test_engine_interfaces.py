@@ -41,7 +41,7 @@ ADAPTERS = {
     "tier": (["vllm_tier"], [requirements.TIER]),
     "LMCache connector": (["vllm_lmcache"], [compat.LMCACHE_CONNECTOR, compat.LMCACHE, requirements.IDENTITY]),
     "LMCache": (["lmcache"], [compat.LMCACHE]),
-    "SGLang linker": (["sglang.linker"], [compat.SGLANG, compat.SGLANG_LINKER]),
+    "SGLang linker": (["sglang.linker", "sglang.inert"], [compat.SGLANG, compat.SGLANG_LINKER]),
     "SGLang storage": (["sglang.storage"], [compat.SGLANG, compat.SGLANG_STORAGE]),
 }
 # Names in shared modules that only another adapter uses.

@@ -3,7 +3,7 @@
 import importlib
 from typing import Any
 
-_MODULES = {"KvtierLinker": "linker", "KvtierHiCache": "storage"}
+_MODULES = {"KvtierLinker": "inert", "KvtierHiCache": "storage"}
 
 
 def __getattr__(name: str) -> Any:

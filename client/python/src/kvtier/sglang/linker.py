@@ -51,7 +51,7 @@ from kvtier.sglang.hits import Answer, Hits, PrefillTimer, Prompt, agree, unfini
 from kvtier.sglang.hooks import find_mismatches, observe, wrap
 from kvtier.sglang.page_size import check_page_size
 from kvtier.sglang.purges import PurgeFence
-from kvtier.sglang.release import Release
+from kvtier.sglang.release import Release, UncacheableError, check_interface
 from kvtier.sglang.saves import Saves
 from kvtier.sglang.sharing import compare_ranks
 from kvtier.sglang.transfers import Pages, Transfers
@@ -61,6 +61,7 @@ log = logging.getLogger("kvtier")
 
 _PAGE_FORMAT_VERSION = 1  # bump when the arrangement of a page changes
 _SESSION_FIELDS = ("priority", "ttl", *UNSUPPORTED_FIELDS)  # of a request's "kvtier" field
+_LINKER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinker"
 _WRAPPER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinkerWrapper"
 _CACHE = "mem_cache.unified_radix_cache.UnifiedRadixCache"
 _BATCH = "managers.schedule_batch.ScheduleBatch"
@@ -84,6 +85,13 @@ _HOOKED = {
     ),
 }
 
+# Those of the methods that SGLang calls on the linker while it serves.
+_IMPLEMENTED = {
+    f"{_LINKER}.submit_lookup": ("self", "rid", "transfers", "peer_hint"),
+    f"{_LINKER}.select_prefetch_path": ("self", "result", "num_pages", "prefetch_size", "reduce"),
+    f"{_LINKER}.offload": ("self", "transfers", "session_id"),
+}
+
 
 # Hooks. They stay installed for the life of the process, whichever linker a cache has.
 
@@ -91,7 +99,7 @@ _HOOKED = {
 def _linker_of(wrapper: Any) -> KvtierLinker | None:
     """Return the linker of SGLang's UnifiedCacheLinkerWrapper, which may be None, if it is a running one of ours."""
     linker = wrapper.cache_linker if wrapper is not None else None
-    is_running = isinstance(linker, KvtierLinker) and linker._transfers is not None
+    is_running = isinstance(linker, KvtierLinker) and not linker._is_closed
     return linker if is_running else None
 
 
@@ -222,6 +230,12 @@ def _on_leaf_evicted(cache: Any, node_id: int, tracker: Any) -> None:
         linker._exclusive.on_leaf_evicted(cache, node_id)
 
 
+def create(*args: Any, **options: Any) -> KvtierLinker:
+    """Return a linker, given SGLang's arguments. Raises what KvtierLinker does, also if SGLang's interface differs."""
+    check_interface(KvtierLinker, SGLANG_LINKER, find_mismatches(_HOOKED | _IMPLEMENTED))
+    return KvtierLinker(*args, **options)
+
+
 class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     """Implements UnifiedCacheLinker. SGLang calls it from its scheduler thread."""
 
@@ -239,7 +253,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     @prefetch_policy.setter
     def prefetch_policy(self, policy: str) -> None:
         # SGLang assigns its default in the same way as the user's choice.
-        if self._transfers is not None and "prefetch_policy" in (linker_factory.get_startup_linker_config() or {}):
+        if "prefetch_policy" in (linker_factory.get_startup_linker_config() or {}):
             self._chosen_policy = policy
 
     def __init__(
@@ -256,11 +270,11 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         Raises:
             InvalidError: A setting is invalid.
-            IncompatibleError: The engine cannot have the cache, and the settings require it.
+            UncacheableError: The engine cannot have the cache.
         """
         options = Options(extra_config or {}, "linker_extra_config")
         settings = CommonSettings.parse(options)
-        release = Release.parse(options)
+        Release.parse(options)  # `inert` has applied these settings
         revision = options.text("revision")
         pinning = PinSettings.parse(options)
         engine_url = options.engine_url()
@@ -270,11 +284,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         options.reject_unknown()
 
         self.forward_stream = forward_stream
-        self._is_on_gpu = False
-        self.pools: dict[Any, Any] = {}  # SGLang transfers only the pools named here
-        self._transfers: Transfers | None = None  # None if the engine runs without the cache
-        if not release.is_usable(type(self), SGLANG_LINKER, find_mismatches(_HOOKED)):
-            return
+        self._is_closed = False
 
         weights.watch()
         try:
@@ -283,8 +293,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             pools = DevicePools(server_args, params, components)
             engine = keys.identify(revision, params=params)
         except IncompatibleError as e:
-            release.disable_cache(str(e))
-            return
+            raise UncacheableError(str(e)) from e
 
         observe(f"{_WRAPPER}.commit_completed_offloads", _on_offloads_committed)
         observe(f"{_CACHE}.insert", _on_inserted, after=True)
@@ -318,7 +327,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         link.announcement = f"kvtier: caching {layout.model}; parts per page: {len(layout.parts)}"
         if pools.ranks > 1:
             compare_ranks(params.attn_tp_cache_group or params.tp_cache_group, link.cache_identity())
-        self.pools = dict.fromkeys(pools.names)
+        self.pools = dict.fromkeys(pools.names)  # SGLang transfers only the pools named here
 
         # A save locks its state. Only if this is set does SGLang count the free states before it admits a request.
         # Otherwise it crashes when slow saves have locked them all.
@@ -396,7 +405,6 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def _end_transfers(self, cache: Any) -> None:
         """Cancel the loads, and wait for the lookups and saves, so that the linker holds none of SGLang's slots."""
-        assert self._transfers is not None
         wrapper = cache.linker
         if self._admission is not None:
             self._admission.cancel_loads(cache)
@@ -410,8 +418,6 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def submit_lookup(self, rid: str, transfers: list[Any], peer_hint: str | None = None) -> Future[Answer] | None:
         """Start looking for the restorable prefix lengths. None is a miss."""
-        if self._transfers is None:
-            return None
         try:
             chain = callers.lookup_chain(_keys_of(transfers))
             hashes = keys.hash_keys(chain.keys)
@@ -437,8 +443,6 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         SGLang's default chooses the same prefix, but then repeats the lookup on its scheduler thread.
         """
-        if self._transfers is None:
-            return 0, None
         pages, is_in_memory, key = agree(result, num_pages, self._rank, reduce)
         if not pages:
             return 0, None
@@ -465,7 +469,6 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def _load(self, turn: Turn, transfers: list[Any]) -> Future[bool] | None:
         """Start loading pages into the transfers' slots. None makes SGLang compute them."""
-        assert self._transfers is not None
         try:
             chain = callers.load_chain(_keys_of(transfers))
             hashes = keys.hash_keys(chain.keys)
@@ -505,8 +508,6 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def offload(self, transfers: list[Any], session_id: str | None = None) -> bool:
         """Queue a tree node's pages. A failure is reported on completion, so that the ranks' queues stay equal."""
-        if self._transfers is None:
-            return False
         try:
             return self._saves.offload(callers.offload_chain(_keys_of(transfers), session_id), transfers)
         except Exception as e:  # in reading the tree, so on all ranks, and before this offload was queued
@@ -514,7 +515,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             return False
 
     def num_completed_offloads(self) -> int:
-        return self._saves.count_completed() if self._transfers is not None else 0
+        return self._saves.count_completed()
 
     def pop_completed_offload(self) -> bool:
         """Return the oldest offload's result. SGLang asks once all ranks have completed it."""
@@ -577,7 +578,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def reset(self) -> None:
         """Wait for all transfers, because SGLang is about to reuse their slots."""
-        if self._transfers is None:
+        if self._is_closed:
             return
         self._transfers.wait()
         self._forget_tree()
@@ -589,16 +590,18 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             self._exclusive.reset()
 
     def close(self) -> None:
-        transfers, self._transfers = self._transfers, None
-        if transfers is not None:
-            if self._admission is not None:
-                self._admission.reset()
-            transfers.close()
-            self._hits.close()
-            self._forget_tree()
-            if self._sessions is not None:
-                self._sessions.close()
-            self._client.close()
+        if self._is_closed:
+            return
+        self._is_closed = True
+
+        if self._admission is not None:
+            self._admission.reset()
+        self._transfers.close()
+        self._hits.close()
+        self._forget_tree()
+        if self._sessions is not None:
+            self._sessions.close()
+        self._client.close()
 
 
 def _among_workers(pinning: PinSettings, server_args: Any, pools: DevicePools) -> PinSettings:

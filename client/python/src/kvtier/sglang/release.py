@@ -17,6 +17,10 @@ from kvtier.errors import IncompatibleError
 TESTED_RELEASE = releases.format_version(releases.SGLANG.newest)
 
 
+class UncacheableError(IncompatibleError):
+    """The engine can run, but only without the cache."""
+
+
 @dataclass(frozen=True)
 class Release:
     """What to do on a release that the adapters were not tested with."""
@@ -32,31 +36,39 @@ class Release:
         )
 
     @staticmethod
-    def name() -> str:
+    def is_tested() -> bool:
+        return releases.SGLANG.includes(str(sglang.__version__))
+
+    @classmethod
+    def name(cls) -> str:
         """Return the release's part of a namespace. An untested one shares pages with no other version."""
-        version = str(sglang.__version__)
-        return TESTED_RELEASE if releases.SGLANG.includes(version) else f"untested-{version}"
+        return TESTED_RELEASE if cls.is_tested() else f"untested-{sglang.__version__}"
 
-    def is_usable(self, adapter: type, requirements: Requirements, mismatches: Sequence[str] = ()) -> bool:
-        """Return whether the adapter may cache, and otherwise log why not. mismatches are those of its hooks.
+    def check_version(self) -> None:
+        """Raise UncacheableError if the release is untested, unless the settings allow that."""
+        if not self.is_tested() and not self.allow_untested:
+            raise UncacheableError(
+                f"SGLang {sglang.__version__} is untested; kvtier works with {releases.SGLANG}: install that, "
+                'upgrade kvtier, or set "allow_untested_version": true'
+            )
 
-        Raises:
-            IncompatibleError: It may not, and the settings require the cache.
-        """
-        problems = list(mismatches)
-        if self.name() != TESTED_RELEASE and not self.allow_untested:
-            problems.append("this release is untested (set allow_untested_version to try it)")
-        try:
-            check_engine(adapter, merge(SGLANG, requirements), str(releases.SGLANG), problems)
-        except IncompatibleError as e:
-            self.disable_cache(str(e))
-            return False
-        return True
+    @staticmethod
+    def describe_misfit(error: Exception) -> str:
+        """Explain that an adapter has failed to start, because SGLang has changed."""
+        return f"the adapter does not fit SGLang {sglang.__version__} ({error}): use {releases.SGLANG}"
 
     def disable_cache(self, reason: str) -> None:
         """Report that the engine runs without the cache. Raises IncompatibleError if the settings require it."""
         run_without_cache(reason, self.fatal)
         disabled_gauge().set(1)
+
+
+def check_interface(adapter: type, requirements: Requirements, mismatches: Sequence[str] = ()) -> None:
+    """Raise UncacheableError if SGLang lacks something that an adapter uses. mismatches are those of its hooks."""
+    try:
+        check_engine(adapter, merge(SGLANG, requirements), str(releases.SGLANG), mismatches)
+    except IncompatibleError as e:
+        raise UncacheableError(str(e)) from e
 
 
 @functools.cache

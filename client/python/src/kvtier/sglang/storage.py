@@ -44,7 +44,7 @@ from kvtier.sglang.pool import (
     restorable_lengths,
 )
 from kvtier.sglang.purges import PageFence
-from kvtier.sglang.release import Release
+from kvtier.sglang.release import Release, UncacheableError, check_interface
 from kvtier.sglang.sharing import check_storage
 from kvtier.types import Mode, Namespace, Tier, unpack_hashes
 
@@ -90,9 +90,14 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         options.reject_unknown()
 
         self._pools: dict[str, HostPool] = {}
-        self._enabled = release.is_usable(type(self), SGLANG_STORAGE)
-        if not self._enabled:
+        self._enabled = False
+        try:
+            release.check_version()
+            check_interface(type(self), SGLANG_STORAGE)
+        except UncacheableError as e:
+            release.disable_cache(str(e))
             return
+        self._enabled = True
         if not storage_config.model_name:
             raise InvalidError(
                 "a model name is required to keep the pages of different models apart: set --served-model-name"

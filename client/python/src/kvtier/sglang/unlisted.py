@@ -26,7 +26,7 @@ def find(server_args: Any) -> dict[str, Any]:
         server_args: SGLang's ServerArgs. It holds what the user has given. What SGLang derives from that would
             separate prefill from decode engines, and replicas on different GPUs.
     """
-    found = {"sglang_version": str(sglang.__version__)}  # even a patch release can change a default
+    found = {"sglang_version": str(sglang.__version__)}  # another build of a release can have other defaults
     found |= hardware() | _variables()
     for name, default in defaults(server_args).items():
         value = getattr(server_args, name)

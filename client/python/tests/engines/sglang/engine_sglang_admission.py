@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import sglang_engine  # isort: split
 
+import abc
 import cProfile
 import functools
 import random
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent import futures
@@ -14,11 +16,13 @@ from typing import Any
 
 import prometheus_client
 import pytest
+import sglang
 from conftest import eventually
 from launcher import BINARY, Node
 from sglang.srt.managers.io_struct import AbortReq, ContinueGenerationReqInput, PauseGenerationReqInput
 from sglang.srt.managers.req import Req
 from sglang.srt.managers.scheduler_components import prefill_admission
+from sglang.srt.mem_cache.unified_cache import unified_cache_linker
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang_engine import PAGE_BYTES, PAGE_TOKENS, in_parent, metrics, on_ranks
 from sglang_stamps import StampingModel
@@ -775,4 +779,49 @@ def test_changed_hook_target_disables_the_cache(node: Node, monkeypatch: Any, is
         return prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_disabled")
 
     assert sglang_engine.forked(scenario) == 1
+    assert not metrics(node, "kvtier_cache_written_bytes_total")
+
+
+# Changes to SGLang's linker interface, of kinds that its releases have had.
+
+
+def add_abstract_method() -> None:
+    unified_cache_linker.UnifiedCacheLinker.drain = abc.abstractmethod(lambda self: None)
+    abc.update_abstractmethods(unified_cache_linker.UnifiedCacheLinker)
+
+
+def add_argument() -> None:
+    def offload_node(wrapper: Any, node_id: int, transfers: list[Any]) -> None:
+        assert not wrapper.cache_linker.offload(transfers, session_id=None, priority=0)
+
+    offload = abc.abstractmethod(lambda self, transfers, session_id=None, priority=0: None)
+    unified_cache_linker.UnifiedCacheLinker.offload = offload
+    unified_cache_linker.UnifiedCacheLinkerWrapper._offload_node = offload_node
+
+
+@pytest.mark.parametrize(
+    ("version", "is_allowed", "change"),
+    [
+        ("1.0.2", False, sglang_engine.nothing),
+        ("1.0.1.post1", False, add_abstract_method),
+        ("1.1.0", False, add_argument),
+        ("1.1.0", True, add_abstract_method),
+        ("1.1.0", True, add_argument),
+        ("1.0.1", False, add_argument),
+    ],
+)
+def test_untested_release_serves_without_the_cache(
+    node: Node, version: str, is_allowed: bool, change: Callable[[], None]
+) -> None:
+    def scenario() -> tuple[list[int], float | None]:
+        assert "kvtier.sglang.inert" not in sys.modules, "the change must precede the subclass"
+        sglang.__version__ = version
+        change()
+        engine = sglang_engine.start(BINARY, node, "window", DEVICE_PAGES, extra={"allow_untested_version": is_allowed})
+        computed = [engine.prefill(text(1, 4)), engine.prefill(text(1, 4))]
+        engine.flush()
+        computed.append(engine.prefill(text(1, 4)))
+        return computed, prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_disabled")
+
+    assert sglang_engine.forked(scenario) == ([len(text(1, 4)), 2, len(text(1, 4))], 1)
     assert not metrics(node, "kvtier_cache_written_bytes_total")

@@ -398,7 +398,7 @@ def test_untested_release_runs_without_the_cache(
     tokens = prompt(2)
     engines(node).compute(tokens)
     if cause == "version":
-        monkeypatch.setattr("sglang.__version__", "1.1.0")
+        monkeypatch.setattr("sglang.__version__", "1.0.2")
     else:
         monkeypatch.delattr(UnifiedCacheLinkerWrapper, "_start_prefetch_load")
 
