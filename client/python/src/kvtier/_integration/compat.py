@@ -171,6 +171,7 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.base_prefix_cache:InsertParams": ("key", "session_id"),
     "sglang.srt.mem_cache.base_prefix_cache:InsertResult": ("last_device_node", "prefix_len"),
     "sglang.srt.mem_cache.base_prefix_cache:IncLockRefResult": ("to_dec_params",),
+    "sglang.srt.environ:envs": ("SGLANG_RADIX_FORCE_MISS",),
     "sglang.srt.mem_cache.common:": ("storage_prefetch_end",),
     "sglang.srt.mem_cache.base_prefix_cache:MatchPrefixParams": ("req",),
     "sglang.srt.mem_cache.base_prefix_cache:MatchResult": (
@@ -204,6 +205,7 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.managers.scheduler_components.pause_state:PauseState": ("paused",),
     "sglang.srt.managers.schedule_batch:ScheduleBatch": (
         *("reqs", "tree_cache", "forward_mode", "extend_num_tokens", "check_decode_mem", "batch_is_full"),
+        *("prefix_lens", "extend_lens"),
     ),
     "sglang.srt.model_executor.forward_batch_info:ForwardMode": ("is_extend",),
     "sglang.srt.observability.req_time_stats:SchedulerReqTimeStats": ("scheduler_recv_time",),

@@ -23,7 +23,7 @@ from sglang.srt.managers.scheduler_components.prefill_admission import AddReqRes
 
 from kvtier._integration.logs import logging_failure
 from kvtier.sglang.hit_limit import max_hit_tokens
-from kvtier.sglang.hits import Hits
+from kvtier.sglang.hits import Hits, rank_of
 from kvtier.sglang.tree import is_tree_node, saved_tokens
 
 # A request whose prefix SGLang keeps evicting computes the rest after this many loads.
@@ -101,15 +101,9 @@ class Admission:
     def enqueue(self, cache: Any, request: Any) -> None:
         """Note a request that SGLang is about to look up and queue."""
         self._forget(request)
-        self._stays[request] = _Stay(request, self._rank(request), max_hit_tokens(request, cache))
+        self._stays[request] = _Stay(request, rank_of(self._scheduler, request), max_hit_tokens(request, cache))
         with logging_failure("lookup"):
             self._hits.begin(request)
-
-    def _rank(self, request: Any) -> int:
-        if not self._scheduler.enable_priority_scheduling:
-            return 0
-        priority = int(request.priority)
-        return priority if self._scheduler.schedule_low_priority_values_first else -priority
 
     def on_hit(self, request: Any, end_tokens: int, is_in_memory: bool) -> bool:
         """Note that all ranks have found a request's prefix up to a token. Returns whether to load it now."""
@@ -156,7 +150,10 @@ class Admission:
             stay = self._stays.get(request)
             if stay is None or request.cache_request_handle in cache.linker.prefetches:
                 continue
-            if stay.has_waited:
+
+            # SGLang may have got the prefix since the lookup, and has no use for a part of a bidirectional one.
+            is_useful = stay.hit_end > request.prefix_len and stay.hit_end >= request.bidir_prefix_len
+            if stay.has_waited and is_useful:
                 waiting.append(request)
             stay.has_waited = True
         with logging_failure("prefetch"):

@@ -16,9 +16,12 @@ def max_hit_tokens(request: Any, cache: Any) -> int:
         request: SGLang's Req. After a retraction, its output counts as part of the prompt.
         cache: SGLang's UnifiedRadixCache.
     """
+    from sglang.srt.environ import envs
     from sglang.srt.mem_cache.common import storage_prefetch_end
 
     if request.positional_embed_overrides is not None:  # its tokens do not identify its pages
+        return 0
+    if envs.SGLANG_RADIX_FORCE_MISS.get():
         return 0
 
     # This is where SGLang ends a storage backend's lookup, and its match in its own cache.

@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from kvtier._integration.admission import LOAD_TIMEOUT, MIN_WAIT, max_wait, new_load_key
+from kvtier._integration.admission import LOAD_TIMEOUT, MIN_WAIT, max_wait, new_load_key, prefill_work
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._integration.prefill import MIN_SAMPLE_TOKENS, PrefillRate
@@ -34,7 +34,7 @@ from kvtier.types import BLOCK_HASH_BYTES, LoadKey, Tier
 _ID_OFFSET = 1 << 63
 _ABSTAIN = (1 << 63) - 1
 
-_NO_KEY = LoadKey(1, 0)  # of a miss, which reads nothing
+_NO_KEY = LoadKey(1, 0)  # of a lookup that no read follows
 
 
 @dataclass(frozen=True)
@@ -96,6 +96,7 @@ class _Hit:
     """The hit of one queued request."""
 
     tokens: int = 0  # of the request
+    rank: int = 0  # see `rank_of`
     arrival: float = field(default_factory=time.time)
 
     # Written by the scheduler thread.
@@ -118,10 +119,20 @@ class _Hit:
     needs_prefetch: bool = False
 
 
-def unfinished_prefill(scheduler: Any) -> int:
-    """Return the tokens that SGLang has yet to prefill for the request that it has begun."""
-    request = scheduler.chunked_req
-    return int(len(request.full_untruncated_fill_ids) - request.extend_end) if request is not None else 0
+def rank_of(scheduler: Any, request: Any) -> int:
+    """Return a number that is lower for a more urgent request. It is 0 unless SGLang schedules by priority."""
+    if scheduler is None or not scheduler.enable_priority_scheduling:
+        return 0
+    priority = int(request.priority)
+    return priority if scheduler.schedule_low_priority_values_first else -priority
+
+
+def _work_of_batch(batch: Any) -> float:
+    """Return the cost of a batch's prefill, or 0 if it has too few tokens for a sample."""
+    if not batch or not batch.forward_mode.is_extend() or batch.extend_num_tokens < MIN_SAMPLE_TOKENS:
+        return 0
+    chunks = zip(batch.prefix_lens, batch.extend_lens, strict=True)
+    return sum(prefill_work(first, first + tokens) for first, tokens in chunks)
 
 
 class PrefillTimer:
@@ -132,16 +143,12 @@ class PrefillTimer:
         self._rate = rate
         self._overlaps = overlaps
         self._last_step = 0.0
-        self._in_flight = 0  # tokens
+        self._in_flight = 0.0  # as counted by `prefill_work`
         self._seconds = 0.0  # that no sample includes yet
 
     def on_step(self, last_batch: Any, now: float) -> None:
         """Sample the step that has just ended, given the batch that it has launched, if any."""
-        is_prefill = last_batch and last_batch.forward_mode.is_extend()
-        launched = last_batch.extend_num_tokens if is_prefill else 0
-        if launched < MIN_SAMPLE_TOKENS:
-            launched = 0
-
+        launched = _work_of_batch(last_batch)
         if launched or self._in_flight:
             self._seconds += now - self._last_step
         self._last_step = now
@@ -166,7 +173,7 @@ class Hits:
         local_parts: int,
         block_tokens: int,
         load_timeout: float,
-        running_prefill: Callable[[], int],
+        scheduler: Any,
     ) -> None:
         """Start without requests.
 
@@ -178,7 +185,7 @@ class Hits:
             local_parts: The parts that the ranks on this server read.
             block_tokens: SGLang's page size.
             load_timeout: The seconds after which SGLang discards an incomplete load.
-            running_prefill: Returns the tokens that the running requests have yet to prefill.
+            scheduler: SGLang's Scheduler, or None outside an engine.
         """
         self._link = link
         self._transfers = transfers
@@ -187,10 +194,11 @@ class Hits:
         self._local_parts = local_parts
         self._block_tokens = block_tokens
         self._load_timeout = load_timeout
-        self._running_prefill = running_prefill
+        self._scheduler = scheduler
 
         self._thread = start_pool(1, "kvtier-prefetch")
         self._hits: dict[Any, _Hit] = {}  # by request
+        self._open_loads: dict[_Hit, LoadKey] = {}  # those with a decision; written by the decision thread
         self._prefetching: Future[None] | None = None
         self._is_ram_full = False  # the node has refused a prefetch, and no load has ended since
 
@@ -198,7 +206,8 @@ class Hits:
 
     def begin(self, request: Any) -> None:
         self.end(request)
-        self._hits[request] = _Hit(len(request.origin_input_ids) + len(request.output_ids))
+        tokens = len(request.origin_input_ids) + len(request.output_ids)
+        self._hits[request] = _Hit(tokens, rank_of(self._scheduler, request))
 
     def on_load_failed(self, request: Any, end: int) -> None:
         """Note that a load up to a block has failed. Any thread may call this."""
@@ -267,16 +276,24 @@ class Hits:
             if hit.failed_end is not None and prompt.first + found.longest >= hit.failed_end:
                 found = MISS
 
-            if self._decides and is_due and found.source is not Tier.RAM:
+            if not is_due:
+                finish(lambda: (found, _NO_KEY))
+            elif self._decides and found.source is not Tier.RAM:
                 self._thread.submit(finish, lambda: self._admit(hit, prompt, found))
             else:
-                finish(lambda: (found, self._new_key(hit, found.longest)))
+                finish(lambda: (found, self._new_key(hit, prompt.first, prompt.first + found.longest)))
 
         finding.add_done_callback(on_found)
         return answer
 
-    def _new_key(self, hit: _Hit, blocks: int) -> LoadKey:
-        return new_load_key(hit.arrival, blocks * self._block_tokens / self._rate.for_ordering)
+    def _new_key(self, hit: _Hit, first: int, end: int) -> LoadKey:
+        """Return a key for the reads of the blocks [first, end), which orders them among this engine's other loads."""
+        own_prefill = self._work_of_blocks(first, end) / self._rate.for_ordering
+        open_loads = [(other.rank, key) for other, key in self._open_loads.copy().items()]
+        return new_load_key(hit.arrival, own_prefill, hit.rank, open_loads)
+
+    def _work_of_blocks(self, first: int, end: int) -> float:
+        return prefill_work(first * self._block_tokens, end * self._block_tokens)
 
     # Prefetches.
 
@@ -334,7 +351,7 @@ class Hits:
     def _admit(self, hit: _Hit, prompt: Prompt, found: Found) -> tuple[Found, LoadKey]:
         """Return what to load of a hit that is not in memory, and the key of its reads."""
         if hit.has_ended:  # nothing would end the load
-            return MISS, self._new_key(hit, 0)
+            return MISS, _NO_KEY
 
         # The node has not considered the blocks that SGLang has evicted since the decision.
         if hit.decision is not None and prompt.first < hit.decision.first:
@@ -350,7 +367,7 @@ class Hits:
 
     def _decide(self, hit: _Hit, prompt: Prompt, end: int) -> _Decision:
         blocks = end - prompt.first
-        key = self._new_key(hit, blocks)
+        key = self._open_loads[hit] = self._new_key(hit, prompt.first, end)
         try:
             admission = self._link.client.admit_load(
                 self._link.namespace(),
@@ -358,7 +375,7 @@ class Hits:
                 key,
                 first_block=prompt.first,
                 parts=self._local_parts,
-                max_wait=self._max_wait(hit, blocks),
+                max_wait=self._max_wait(hit, prompt.first, end),
             )
         except Exception as e:  # when in doubt, load
             log_failure("admitting a load", e)
@@ -369,34 +386,50 @@ class Hits:
         metrics.count_declined_tokens((blocks - admission.admitted_blocks) * self._block_tokens)
         return _Decision(prompt.first, prompt.first + admission.admitted_blocks, key)
 
-    def _max_wait(self, hit: _Hit, blocks: int) -> float:
-        """Return the argument of `Client.admit_load`."""
+    def _max_wait(self, hit: _Hit, first: int, end: int) -> float:
+        """Return the argument of `Client.admit_load` for the blocks [first, end)."""
         if not self._rate.is_known:
             return 0
 
-        queued_tokens = self._running_prefill()
+        queued_work = self._unfinished_work()
         loads = 0
         for other in list(self._hits.values()):
             decision = other.decision
-            is_ahead = other.arrival < hit.arrival or decision is not None
+            is_earlier = other.arrival < hit.arrival or decision is not None
+            is_ahead = other.rank < hit.rank or (other.rank == hit.rank and is_earlier)
             if other is hit or other.prompt is None or not is_ahead:
                 continue
-            queued_tokens += max(other.tokens - other.end * self._block_tokens, 0)
+            queued_work += prefill_work(other.end * self._block_tokens, other.tokens)
             loads += decision is not None and decision.limit is None
 
         rate = self._rate.tokens_per_second
-        worthwhile_wait = max_wait(blocks * self._block_tokens / rate, queued_tokens / rate, loads)
+        queued_prefill = queued_work / rate
+        own_prefill = self._work_of_blocks(first, end) / rate
+        worthwhile_wait = max_wait(own_prefill, queued_prefill, loads, self._count_replies(hit.rank))
 
         # A load that runs into its timeout only wastes reads. A prefetch has a head start until its turn.
-        head_start = 0 if hit.is_due else queued_tokens / rate
+        head_start = 0 if hit.is_due else queued_prefill
         return min(worthwhile_wait, max(head_start + self._load_timeout, MIN_WAIT))
+
+    def _unfinished_work(self) -> float:
+        """Return the cost of the rest of the prefill that SGLang has begun. It finishes that whatever its priority."""
+        request = self._scheduler.chunked_req if self._scheduler is not None else None
+        if request is None:
+            return 0
+        return prefill_work(request.extend_end, len(request.full_untruncated_fill_ids))
+
+    def _count_replies(self, rank: int) -> int:
+        """Return how many requests are generating, without those that are less urgent than a rank."""
+        running = list(self._scheduler.running_batch.reqs) if self._scheduler is not None else []
+        return sum(rank_of(self._scheduler, request) <= rank for request in running)
 
     def _release(self, hit: _Hit) -> None:
         if hit.decision is not None:
             self._link.client.end_load(hit.decision.key)
-        with contextlib.suppress(KvtierError):  # the node releases the pages when the prefetch expires
-            for ticket in hit.tickets:
+        for ticket in hit.tickets:
+            with contextlib.suppress(KvtierError):  # the node releases the pages when the prefetch expires
                 ticket.cancel()
         hit.decision = None
+        self._open_loads.pop(hit, None)
         hit.tickets.clear()
         self._is_ram_full = False

@@ -47,7 +47,7 @@ from kvtier.sglang.admission import Admission, without_admission
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.exclusive import ExclusiveCache
 from kvtier.sglang.hit_limit import max_hit_tokens
-from kvtier.sglang.hits import Answer, Hits, PrefillTimer, Prompt, agree, unfinished_prefill
+from kvtier.sglang.hits import Answer, Hits, PrefillTimer, Prompt, agree
 from kvtier.sglang.hooks import find_mismatches, observe, wrap
 from kvtier.sglang.page_size import check_page_size
 from kvtier.sglang.purges import PurgeFence
@@ -364,7 +364,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             local_parts=_local_parts(server_args, pools),
             block_tokens=params.page_size,
             load_timeout=self._load_timeout,
-            running_prefill=lambda: unfinished_prefill(scheduler) if scheduler is not None else 0,
+            scheduler=scheduler,
         )
         # Outside an engine there is no queue, so a request loads on arrival.
         self._admission = Admission(scheduler, self._hits, is_exclusive) if scheduler is not None else None

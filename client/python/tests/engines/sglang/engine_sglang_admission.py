@@ -695,11 +695,11 @@ def test_waiting_hits_are_decided_once_and_prefetched(run: Run, node: Node, mode
 
 
 @with_disk
-@pytest.mark.parametrize(("queued", "fetch_timeout", "limit"), [(0, 200, 38.4), (2, 200, 166.4), (0, 30, 30)])
+@pytest.mark.parametrize(("queued", "fetch_timeout", "limit"), [(0, 200, 39.9), (2, 200, 171), (0, 30, 30)])
 def test_declined_hit_is_computed_on_all_ranks_without_a_read(
     run: Run, node: Node, queued: int, fetch_timeout: float, limit: float
 ) -> None:
-    """The hit's prefill takes 38.4 s, and that of each request ahead of it 64 s."""
+    """The hit's prefill takes 39.9 s with its attention, and that of each request ahead of it 68.1 s."""
 
     def scenario(server: Server) -> list[int]:
         server.store_on_disk(text(1, 60))
@@ -711,12 +711,122 @@ def test_declined_hit_is_computed_on_all_ranks_without_a_read(
         ahead = [server.engine.submit(text(seed, 100)) for seed in range(2, 2 + queued)]
         hit = server.resume(server.engine.submit(text(1, 60)), *ahead)[:1]
         if server.engine.rank == 0:
-            assert limits == [pytest.approx(limit, rel=0.05)]
+            assert limits == [pytest.approx(limit, rel=0.04)]  # one or two chunks of 5 s have been computed
             assert counter("declined_tokens") == 60 * PAGE_TOKENS
         return hit
 
     assert run(scenario, ranks=2, prefill_rate=100, fetch_timeout=fetch_timeout) == [0]
     assert sum(metrics(node, "kvtier_disk_read_bytes_total").values()) < PAGE_BYTES
+
+
+def record_decisions(server: Server) -> list[tuple[LoadKey, float]]:
+    """Return a list that gets the key and the max_wait of each decision."""
+    decisions, client = [], server.linker._client
+    admit = client.admit_load
+
+    def recorded(namespace: Any, hashes: bytes, key: LoadKey, **options: Any) -> Admission:
+        decisions.append((key, options["max_wait"]))
+        return admit(namespace, hashes, key, **options)
+
+    client.admit_load = recorded
+    return decisions
+
+
+@with_disk
+@pytest.mark.parametrize(
+    ("flags", "stalled"), [("", 2), ("--enable-priority-scheduling", 1)], ids=["fcfs", "priorities"]
+)
+def test_decision_counts_the_replies_that_a_prefill_would_stall(run: Run, flags: str, stalled: int) -> None:
+    """The hit's prefill takes 13 s. One of the two replies is less urgent, if SGLang schedules by priority."""
+
+    def scenario(server: Server) -> list[float]:
+        server.store_on_disk(text(1, 20))
+        decisions = record_decisions(server)
+        for priority in (0, 5):
+            server.engine.submit(text(("running", priority), 1), reply=50, priority=priority)
+        server.steps(4)
+        assert server.resume(server.engine.submit(text(1, 20), priority=5)) == [20]
+        return [limit for _, limit in decisions]
+
+    limits = run(scenario, "dense", flags, prefill_rate=100, fetch_timeout=200)
+    assert limits == [pytest.approx(13 * (1 + stalled), rel=0.01)]
+
+
+@with_disk
+@pytest.mark.parametrize(
+    ("flags", "priority", "is_urgent"),
+    [
+        ("--enable-priority-scheduling", 5, True),
+        ("--enable-priority-scheduling --schedule-low-priority-values-first", -5, True),
+        ("", 5, False),
+    ],
+    ids=["high values first", "low values first", "fcfs"],
+)
+def test_urgent_hit_is_decided_and_read_before_a_batch_job(
+    run: Run, flags: str, priority: int, is_urgent: bool
+) -> None:
+    """Each hit's prefill takes 13 s, and the job's requests add 6.6 s each."""
+
+    def scenario(server: Server) -> tuple[bool, float]:
+        server.store_on_disk(*(text(seed, 20) for seed in range(4)))
+        decisions = record_decisions(server)
+        server.hold_loads()
+        job = [server.engine.submit(text(seed, 20) + text("new", 10), priority=0) for seed in range(3)]
+        server.steps(5)
+        urgent = server.engine.submit(text(3, 20), priority=priority)
+        server.steps(5)
+        assert server.resume(urgent, *job) == [20] * 4
+
+        *earlier, (key, limit) = decisions
+        assert len(earlier) == len(job)
+        return all(key.due < other.due for other, _ in earlier), limit
+
+    is_first, limit = run(scenario, "dense", flags, prefill_rate=100, fetch_timeout=200)
+    assert is_first == is_urgent
+    assert limit == pytest.approx(13 if is_urgent else 13 * 1.75 + 3 * 6.65, rel=0.02)
+
+
+@pytest.mark.parametrize("is_paused", [False, True], ids=["running", "paused"])
+def test_aborted_requests_release_their_prefetches(run: Run, node: Node, is_paused: bool) -> None:
+    def pinned_pages() -> float:
+        return sum(metrics(node, "kvtier_tier_leased_bytes").values()) / PAGE_BYTES
+
+    def scenario(server: Server) -> None:
+        prompts = [text(seed, 20) for seed in range(3)]
+        server.store(*prompts)
+        server.engine.submit(text("running", 1), reply=100)
+        server.steps(3)
+        waiting = [server.engine.submit(prompt) for prompt in prompts]
+        server.steps(4)
+        eventually("the prefetches", lambda: pinned_pages() == 60)
+
+        if is_paused:
+            server.engine.inputs.append(PauseGenerationReqInput(mode="in_place"))
+        server.engine.inputs += [AbortReq(rid=request.rid) for request in waiting[1:]]
+        server.steps(1)
+        eventually("the release", lambda: pinned_pages() == 20)
+
+    run(scenario, "dense", "--max-running-requests 1")
+
+
+@with_disk
+@pytest.mark.parametrize("cause", ["logprobs", "forced miss", "part of a bidirectional prefix"])
+def test_hit_that_sglang_would_not_use_is_not_read(run: Run, monkeypatch: Any, cause: str) -> None:
+    def scenario(server: Server) -> list[Any]:
+        server.store_on_disk(text(1, 20))
+        server.engine.submit(text("running", 1), reply=100)
+        server.steps(3)
+
+        if cause == "forced miss":
+            monkeypatch.setenv("SGLANG_RADIX_FORCE_MISS", "1")
+        fields = {"return_logprob": True, "logprob_start_len": 0} if cause == "logprobs" else {}
+        request = server.engine.submit(text(1, 20) + text(2, 2), **fields)
+        if cause == "part of a bidirectional prefix":
+            request.bidir_prefix_len = 21 * PAGE_TOKENS
+        server.steps(5)
+        return server.calls
+
+    assert run(scenario, "dense", "--max-running-requests 1") == []
 
 
 @pytest.mark.parametrize("node", [{"ram": "16MiB", "nvme": "256MiB"}], indirect=True, ids=["small RAM"])
@@ -742,7 +852,7 @@ def test_refused_prefetch_resumes_when_a_load_ends(run: Run) -> None:
 
 @pytest.mark.parametrize("overlaps", [True, False], ids=["overlapped", "serial"])
 def test_prefill_rate_is_the_engines_total(run: Run, monkeypatch: Any, overlaps: bool) -> None:
-    """On a fake clock, a prefill takes a millisecond per token, a decode step 20 ms, and an idle step a minute."""
+    """On a fake clock, a token takes a millisecond plus attention, a decode step 20 ms, and an idle step a minute."""
     clock = [0.0]
     on_step = hits.PrefillTimer.on_step
     monkeypatch.setattr(hits.PrefillTimer, "on_step", lambda timer, batch, _: on_step(timer, batch, clock[0]))
@@ -752,13 +862,19 @@ def test_prefill_rate_is_the_engines_total(run: Run, monkeypatch: Any, overlaps:
         process = scheduler.process_batch_result
 
         def wait_and_process(batch: Any, result: Any) -> None:
-            clock[0] += batch.extend_num_tokens / 1000 if batch.forward_mode.is_extend() else 0.02
+            if batch.forward_mode.is_extend():
+                chunks = zip(batch.prefix_lens, batch.extend_lens, strict=True)
+                clock[0] += sum(tokens * (1 + (first + tokens / 2) / 50_000) for first, tokens in chunks) / 1000
+            else:
+                clock[0] += 0.02
             process(batch, result)
 
         scheduler.process_batch_result = wait_and_process
         scheduler.maybe_sleep_on_idle = lambda: clock.__setitem__(0, clock[0] + 60)
         for round_ in range(3):
-            server.resume(*(server.engine.submit(text((round_, seed), 4)[:-2], reply=5) for seed in range(4)))
+            server.resume(
+                *(server.engine.submit(text((round_, seed), 4 if seed else 96)[:-2], reply=5) for seed in range(4))
+            )
             server.steps(3)
         return float(server.linker._hits._rate.tokens_per_second)
 

@@ -376,6 +376,31 @@ def test_one_session_covers_all_ranks_and_follows_its_requests(engines: Any, nod
     assert "finding a page's prefix" not in failures()
 
 
+def test_session_follows_a_rollout(engines: Any, nodes: Nodes, caplog: Any) -> None:
+    node, _ = start_two_nodes(nodes)
+    tokens = prompt(7)
+    old, new = (engines(node, "gqa", (0, 1), revision=revision) for revision in ("old", "new"))
+    with local_client(node) as client:
+
+        def session_is(engine: Engine, blocks: int) -> bool:
+            session, namespace = find_session(client, "talk"), engine.ranks[0].linker._transfers._link.namespace()
+            return session is not None and (session.namespace, session.blocks) == (namespace.id, blocks)
+
+        old.compute(tokens[: 3 * PAGE], session="talk")
+        eventually("the first turn", lambda: session_is(old, 3))
+        assert new.restore(tokens[: 5 * PAGE + 1], session="talk") == 0
+        new.compute(tokens[: 5 * PAGE], session="talk")
+        eventually("the session to follow", lambda: session_is(new, 5))
+
+        # The node refuses a second change so soon, but the turn is still cached.
+        old.restore(tokens, session="talk")
+        old.compute(tokens, session="talk")
+        eventually("the refusal", lambda: "changed its namespace less than a minute ago" in caplog.text)
+        assert session_is(new, 5)
+    old.flush()
+    assert old.restore(tokens) == 7 * PAGE
+
+
 @pytest.mark.parametrize(("salt", "extra_key"), [(None, None), ("tenant ü", None), (None, "ü"), ("a", "b")])
 @pytest.mark.parametrize("kind", ["gqa", "gqa draft"])
 def test_token_queries_agree_with_sglang(
