@@ -56,3 +56,30 @@ func (tc *testCluster) delayWrites(delay time.Duration) {
 		n.disk.mu.Unlock()
 	}
 }
+
+// A leader that has lost its quorum for a while, and has just been elected again, is not to blame for the wait. If it
+// restarted Raft and stayed away, the only other voter could elect nobody.
+func TestReelectedLeaderIsNotIsolated(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		a := tc.leader(t, 5*time.Second)
+		b := nodeAfter(a)
+		tc.kill(t, nodeAfter(b))
+		tc.delayWrites(30 * time.Millisecond) // so that a new leader needs a moment for its first commit
+
+		// Some of these outages end so that the leader's next term begins just before its tick times out.
+		for outage := time.Second; outage < 2*time.Second; outage += 20 * time.Millisecond {
+			d := tc.node(tc.leader(t, 5*time.Second))
+			r := d.current.Load()
+			tc.setRaftBlocked(b, true)
+			time.AfterFunc(outage, func() { tc.setRaftBlocked(b, false) })
+			d.commitTick(r, false /* digest */)
+			time.Sleep(3 * time.Second)
+			if d.current.Load() != r || d.StallReason() != "" {
+				t.Fatalf("Raft has restarted after an outage of %v", outage)
+			}
+		}
+	})
+}

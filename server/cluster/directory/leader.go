@@ -170,7 +170,7 @@ const absentTimeouts = 8
 // commitTick proposes a tick, which advances the directory's clock and proves that this leader can
 // commit. It reports whether the tick was committed, and isolates the replica if it timed out.
 func (d *Directory) commitTick(r *replica, digest bool) bool {
-	reached := r.fsm.reachedIndex.Load()
+	term, reached := r.raft.CurrentTerm(), r.fsm.reachedIndex.Load()
 	ctx, cancel := context.WithTimeout(d.ctx, d.cfg.StallTimeout)
 	defer cancel()
 
@@ -180,7 +180,10 @@ func (d *Directory) commitTick(r *replica, digest bool) bool {
 	// call shows. One that is restoring or replaying its log is merely busy.
 	busy := len(r.restoring) > 0 || r.fsm.reachedIndex.Load() != reached
 	timedOut := err != nil && d.ctx.Err() == nil && ctx.Err() != nil
-	if timedOut && r.raft.State() == raft.Leader && !busy {
+
+	// Propose waits through elections. A leader that has only just been elected again has had no time to commit.
+	hasLedThroughout := r.raft.State() == raft.Leader && r.raft.CurrentTerm() == term
+	if timedOut && hasLedThroughout && !busy {
 		// It has the longest log and would often win again, so it stays away while the others elect.
 		if len(d.Status().VoterIDs) > 2 {
 			r.absentUntil.Store(new(time.Now().Add(absentTimeouts * d.cfg.ElectionTimeout)))
