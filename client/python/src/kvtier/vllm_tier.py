@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from vllm.v1.kv_cache_interface import KVCacheConfig
     from vllm.v1.request import Request
 
+    from kvtier.vllm.offloading import EngineRequests
+
 _TIER = "KvtierTier"
 
 
@@ -34,7 +36,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         check_placement(get_current_vllm_config_or_none() or vllm_config)
-        self._tier_requests: list[Any] = []  # each tier's EngineRequests
+        self._tier_requests: list[EngineRequests] = []
         tiers = vllm_config.kv_transfer_config.kv_connector_extra_config.get("secondary_tiers", [])
         if role == KVConnectorRole.SCHEDULER:  # tiers exist only in the scheduler
             for tier in [tier for tier in tiers if tier.get("type") == _TIER]:

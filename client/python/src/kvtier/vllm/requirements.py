@@ -231,6 +231,7 @@ _TIER: Requirements = {
     "vllm.v1.kv_offload.tiering.base:JobResult": (
         *("job_id", "success", "successful_keys", "transfer_time", "transfer_bytes"),
     ),
+    "vllm.config:VllmConfig": ("scheduler_config",),
     "vllm.config:SchedulerConfig": ("max_num_batched_tokens",),
     "vllm.v1.request:Request": ("num_tokens", "num_computed_tokens", "num_in_flight_tokens", "is_finished"),
     "vllm.v1.kv_offload.base:": ("Locality", "get_offload_group_idx"),
