@@ -261,7 +261,9 @@ func TestExistenceCheckDoesNotRelyOnABorrowedCopy(t *testing.T) {
 		peer.putPrefix(hashes)
 		cache.fetchPrefixLen(hashes)
 		for mode, want := range map[tier.Mode]paging.Tier{tier.ModePrefix: paging.TierRAM, tier.ModeSet: paging.TierRemote} {
-			got, err := cache.Lookup(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, Mode: mode, SkipHitStats: true})
+			got, err := cache.Lookup(
+				tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, Mode: mode, SkipHitStats: true},
+			)
 			if err != nil || got.Tiers[0] != want {
 				t.Errorf("mode %d: got %v, want %v; error: %v", mode, got.Tiers, want, err)
 			}

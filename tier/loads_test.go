@@ -503,7 +503,10 @@ func TestUrgentHitsTimeOutNoAdmittedLoad(t *testing.T) {
 				return false
 			}
 			loads.Go(func() {
-				got, _ := engine.timedFetch(engineTimeout, tier.FetchRequest{Hashes: promptHashes(id, hitBlocks), Load: load})
+				got, _ := engine.timedFetch(
+					engineTimeout,
+					tier.FetchRequest{Hashes: promptHashes(id, hitBlocks), Load: load},
+				)
 				if got.UsableBlocks != hitBlocks {
 					t.Errorf("admitted load %d got %d of %d blocks", id, got.UsableBlocks, hitBlocks)
 				}

@@ -74,10 +74,19 @@ func TestFetchReturnsWhatHasArrivedByItsDeadline(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			cache, _ := openWithSlowDisk(t, 1)
 			got, took := cache.timedFetch(2*time.Second, tier.FetchRequest{Hashes: promptHashes(0, 64), Mode: mode})
-			rest := paging.MissRange{Block: got.UsableBlocks, Count: 64 - got.UsableBlocks, Reason: paging.ReasonTimeout}
+			rest := paging.MissRange{
+				Block:  got.UsableBlocks,
+				Count:  64 - got.UsableBlocks,
+				Reason: paging.ReasonTimeout,
+			}
 			if got.UsableBlocks < 24 || took != 2*time.Second || !slices.Equal(got.Misses, []paging.MissRange{rest}) {
-				t.Errorf("mode %d: got %d blocks in %v and misses %v, want at least 24 in 2s and a timeout for the rest",
-					mode, got.UsableBlocks, took, got.Misses)
+				t.Errorf(
+					"mode %d: got %d blocks in %v and misses %v, want at least 24 in 2s and a timeout for the rest",
+					mode,
+					got.UsableBlocks,
+					took,
+					got.Misses,
+				)
 			}
 		})
 	}

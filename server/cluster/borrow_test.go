@@ -109,7 +109,11 @@ func TestPrefetchesFromAPeerDisplaceNothing(t *testing.T) {
 		}
 		before := ownedBytes()
 		for range 30 {
-			req := tier.PrefetchRequest{Namespace: tc.NamespaceID, Hashes: wanted, Deadline: time.Now().Add(time.Minute)}
+			req := tier.PrefetchRequest{
+				Namespace: tc.NamespaceID,
+				Hashes:    wanted,
+				Deadline:  time.Now().Add(time.Minute),
+			}
 			if _, err := reader.Tiers.Prefetch(req); err != nil {
 				t.Fatal(err)
 			}
