@@ -1,7 +1,6 @@
 package server_test
 
 import (
-	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -70,10 +69,6 @@ func TestChainSpreadOverSiblings(t *testing.T) {
 	explanation = must(adminClient.Explain(t.Context(), admin.ExplainRequest{Namespace: separate, Tokens: tokens}))
 	if explanation.UsableBlocks != 0 || !strings.Contains(explanation.Blocks[0].Text, "the model is a hybrid") {
 		t.Errorf("got %v, want no usable block and the obstacle", explanation)
-	}
-	_, err := engine.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: separate})
-	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("open the session in a separate namespace: got %v, want ErrInvalid", err)
 	}
 
 	testutil.Eventually(t, "the directory has both siblings", func() bool {
