@@ -243,6 +243,10 @@ class Admission:
         elif any(other.rank <= stay.rank for other in self._loaded):  # it could evict what they have loaded
             self._pass.has_held_back = True
             return self._pass_over(request)
+        elif self._pass.has_held_back:
+            # SGLang ranks the requests that have waited for the loaded ones before this one, and cannot return to them
+            # within this pass. They come first in the next.
+            return AddReqResult.OTHER
         else:
             ahead = self._loading_ahead_of(stay)
 

@@ -398,6 +398,25 @@ def test_hits_share_the_batch_as_sglangs_estimate_of_replies_allows(run: Run, mo
     assert run(scenario, "dense", "--max-running-requests 16") == 12
 
 
+def test_only_the_loaded_request_overtakes_those_that_rank_higher(run: Run) -> None:
+    def scenario(server: Server) -> list[int]:
+        engine = server.engine
+        server.store(text("hit", 4))
+        server.hold_loads()
+        hit = engine.submit(text("hit", 4), reply=5)
+        server.steps(3)
+
+        # The policy serves the longest reply first. Both requests arrive in the step in which the load ends.
+        server._may_load.set()
+        engine.settle()
+        higher, lower = engine.submit(text("higher", 1), reply=9), engine.submit(text("lower", 1), reply=2)
+        assert server.resume(hit, higher, lower) == [4, 0, 0]
+        return [list(server.started).index(request) for request in (hit, higher, lower)]
+
+    positions = run(scenario, flags="--schedule-policy lof")
+    assert positions == sorted(positions)
+
+
 def test_loading_request_keeps_its_adapters_slot(run: Run) -> None:
     def scenario(server: Server) -> list[int]:
         server.engine.limit_adapters(1)

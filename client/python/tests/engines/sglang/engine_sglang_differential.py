@@ -15,6 +15,11 @@ With hits, the reference is HiCache with everything in its host cache. These dif
 - A request whose load has ended has the next turn, even if the policy has ranked another one first meanwhile.
 - Two policies magnify one such swap into another order, so only their passes and prefills are compared. `random` draws
   a new order in each step. `routing-key` goes on with the key of whichever request is running.
+- `hrrn` ranks by the tokens prefilled since a request's arrival. Its first pass therefore follows the order of arrival,
+  and a long prompt that waits for a load instead is ranked last from then on. That pass's requests are not compared.
+- LoRA magnifies the step that a load takes, because an adapter keeps its slot for as long as one of its requests runs.
+  If a hit ends a step later, or a request that ranks higher claims the slot during the load, whole adapters change
+  places. So only the requests of the same adapter are compared.
 """
 
 from __future__ import annotations
@@ -83,6 +88,7 @@ class Scenario:
 class Outcome:
     batches: list[list[tuple[int, ...]]]  # each request's number, and in a prefill the range of its tokens
     computed: int  # tokens
+    adapters: dict[int, str | None]  # by request
 
     @property
     def order(self) -> list[int]:
@@ -154,7 +160,8 @@ class Driver:
 
         assert all(request.finished() for request in requests), "the scheduler is stuck"
         assert {request.finished_reason.to_json()["type"] for request in requests} == {"length"}
-        return Outcome(batches, engine.computed - computed_before)
+        adapters = {int(request.rid): request.lora_id for request in requests}
+        return Outcome(batches, engine.computed - computed_before, adapters)
 
 
 def rows_of(batch: Any) -> list[tuple[int, ...]]:
@@ -192,7 +199,9 @@ def test_hits_are_served_in_nearly_the_order_of_hicache(seed: int) -> None:
         want, got = (sglang_engine.forked(run, node, cache) for cache in ("write_through", "kvtier"))
 
     position = {request: index for index, request in enumerate(got.order)}
-    pairs = list(itertools.combinations(want.order, 2))
+    unranked_requests = len(want.batches[0]) if scenario.policy == "hrrn" else 0
+    order = want.order[unranked_requests:]
+    pairs = [(a, b) for a, b in itertools.combinations(order, 2) if want.adapters[a] == want.adapters[b]]
     swapped_share = sum(position[first] > position[second] for first, second in pairs) / len(pairs)
     passes = len(got.batches) / len(want.batches)
     print(f"swapped: {swapped_share:.0%}; passes: {passes:.2f}; prefill: {got.computed / want.computed:.2f}")
