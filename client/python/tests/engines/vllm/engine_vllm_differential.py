@@ -8,6 +8,8 @@ Every step must schedule the same tokens of the same requests. The comparison le
 
 - With asynchronous scheduling, vLLM frees a request's blocks one step later if it has any connector that loads. The
   reference engine is made to do the same.
+- If vLLM has any connector, it frees a finished request's blocks outside the window before the others, which changes
+  what it evicts next. The reference engine is made to do that too.
 - An idle engine takes empty steps to exchange messages with its workers. They delay no request.
 - A save holds its blocks until they are copied, and a preempted request would hit what it has saved. So the requests
   save only if the KV cache has room for all of them.
@@ -60,6 +62,21 @@ class Scenario:
         if has_lora:
             options |= {"enable_lora": True, "max_loras": 2}
         return cls(model, options, is_tight, saves=not is_tight and STATE not in MODELS[model])
+
+
+def free_blocks_as_with_a_connector(reference: Any, with_connector: Any) -> None:
+    """Make a scheduler without a connector free blocks at the same times as one that has any."""
+    reference.defer_block_free = with_connector.defer_block_free
+
+    def on_finished(request: Any) -> tuple[bool, None]:
+        reference.kv_cache_manager.remove_skipped_blocks(
+            request_id=request.request_id,
+            processed_computed_tokens=max(0, request.num_computed_tokens - request.num_in_flight_tokens),
+            num_prompt_tokens=request.num_prompt_tokens,
+        )
+        return False, None
+
+    reference._connector_finished = on_finished
 
 
 def record_batches(engine: SteppedEngine) -> list[Batch]:
@@ -116,7 +133,7 @@ def test_differential_batches(rig: Rig, nodes: Nodes, tmp_path: Path, seed: int)
     node = nodes()
     engine = rig.start(node, scenario.model, **scenario.options)
     reference = rig.start(node, scenario.model, kv_transfer_config=None, **scenario.options)
-    reference.scheduler.defer_block_free = engine.scheduler.defer_block_free
+    free_blocks_as_with_a_connector(reference.scheduler, engine.scheduler)
 
     want = run_traffic(reference, scenario, adapters, seed)
     got = run_traffic(engine, scenario, adapters, seed)
