@@ -45,7 +45,7 @@ bench-cluster: build $(PINNED)/ready $(ENGINES)/ready $(MOONCAKE)/ready ## Compa
 bench-cluster-check: build $(PINNED)/ready ## Check the prefill and disk writes of one short run of bench-cluster
 	$(BENCH_PINNED) -m cluster --check
 
-bench-load: build $(ENGINES)/ready $(PLOTS)/ready ## Plot the time to first token against load, with simulated GPUs, disks and links (20 minutes)
+bench-load: build $(ENGINES)/ready $(PLOTS)/ready ## Measure the time to first token under load, with simulated GPUs, disks and links (20 minutes)
 	$(GO) run ./internal/check/failpoint/overlay -throttled bin/throttled
 	$(GO) build -ldflags '$(LDFLAGS)' -overlay bin/throttled/overlay.json -o bin/throttled/ ./cmd/kvtier
 	$(BENCH_ENGINES) -m load --engine vllm --json $(RESULTS)/load.json $(BENCHFLAGS); status=$$?; \
@@ -108,7 +108,7 @@ TINY_CHATS := --model $(TINY)/model --chats 4 --concurrency 1 --overflow-turns 1
 
 # Every system, and every scenario.
 TINY_CLUSTER_CASES := round-robin/* sticky/kvtier-ram windowed/*-tuned recurrent/kvtier-ram one-server/* full-disks/* \
-	tool-loops/* tool-loops-round-robin/kvtier-ram chat/kvtier-ram chat/simple batch-job/kvtier-ram batch-job/simple
+	round-robin-disks/* small-ram/* tool-loops/* tool-loops-round-robin/kvtier-ram chat/kvtier-ram chat/simple batch-job/kvtier-ram batch-job/simple
 
 test-bench: $(shell .ci/list-suites bench) ## Run every published benchmark at a tiny size
 

@@ -36,7 +36,8 @@ from cluster import child, replay, tool_loops, workload
 from cluster.cases import CASES, WINDOWS, Scenario
 
 GENERATED_SIZE_FACTOR = 1.4  # three servers need that much more space for the generated workload
-PACKAGES = {"mooncake": mooncake_pool.PACKAGE, "lmcache": "lmcache", "offloading": "vllm", "simple": "vllm"}
+PACKAGES = {"mooncake": mooncake_pool.PACKAGE, "lmcache": "lmcache"}
+PACKAGES |= dict.fromkeys(("offloading", "simple", "files"), "vllm")
 
 # The check uses the generated workload, so that it has the same result everywhere.
 CHECK_CASE = "round-robin/kvtier-disk"

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 from typing import Any
 
+import numpy as np
 import torch
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
@@ -36,22 +37,26 @@ class SimpleHostWorker(SimpleCPUOffloadWorker):
             self._store_hwm = step.store_event
 
 
-class _HostWorker(OffloadingWorker):
-    """The worker of OffloadingConnector, for a model whose chunks are single pages."""
+class HostWorker(OffloadingWorker):
+    """The worker of OffloadingConnector, for a model whose chunks are single pages.
+
+    Attributes:
+        pages: An array of bytes for each chunk of the CPU tier. A tier with memory of its own replaces it with that.
+    """
 
     def __init__(self) -> None:
-        self._pages: dict[int, bytes] = {}  # by chunk of the tier
+        self.pages: Any = {}
         self._finished: list[TransferResult] = []
 
     def submit_store(self, job_id: int, device_ptrs: Any, dst_spec: Any) -> bool:
         for chunk, address, size in zip(dst_spec.chunk_ids, device_ptrs.ptrs, device_ptrs.sizes, strict=True):
-            self._pages[chunk] = ctypes.string_at(int(address), int(size))
+            self.pages[chunk] = np.frombuffer(ctypes.string_at(int(address), int(size)), np.int8)
         self._finished.append(TransferResult(job_id, success=True))
         return True
 
     def submit_load(self, job_id: int, src_spec: Any, device_ptrs: Any, expedited: bool = False) -> bool:
         for chunk, address in zip(src_spec.chunk_ids, device_ptrs.ptrs, strict=True):
-            ctypes.memmove(int(address), self._pages[chunk], len(self._pages[chunk]))
+            ctypes.memmove(int(address), self.pages[chunk].ctypes.data, self.pages[chunk].nbytes)
         self._finished.append(TransferResult(job_id, success=True))
         return True
 
@@ -69,5 +74,5 @@ class HostSpec(CPUOffloadingSpec):
     """OffloadingConnector's CPU tier, without the check for a GPU."""
 
     def get_worker(self, kv_caches: Any) -> OffloadingWorker:
-        self._worker = self._worker or _HostWorker()
+        self._worker = self._worker or HostWorker()
         return self._worker
