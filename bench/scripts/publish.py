@@ -57,12 +57,15 @@ SETUPS = (
     Setup("vLLM", "3 servers, round-robin", WINDOWED, "windowed", "mooncake-default"),
     Setup("vLLM", "3 servers, round-robin", RECURRENT, "recurrent", "mooncake-default"),
     Setup("vLLM", "3 servers, round-robin, tool loops", RECURRENT, "tool-loops-round-robin", "mooncake-default"),
+    Setup("vLLM", "3 servers, round-robin, disks", FULL, "round-robin-disks", None),
     Setup("vLLM", "3 servers, sticky", FULL, "sticky", "simple"),
     Setup("vLLM", "1 server", FULL, "one-server", "simple", "kvtier-ram"),
     Setup("vLLM", "1 server, `--policy lru`", FULL, "one-server", None, "kvtier-lru"),
     Setup("vLLM", "1 server, chat", FULL, "chat", "simple"),
     Setup("vLLM", "1 server, beside a batch job", FULL, "batch-job", "simple"),
     Setup("vLLM", "1 server, tool loops", RECURRENT, "tool-loops", "simple"),
+    Setup("vLLM", "1 server, full disks", FULL, "full-disks", "files"),
+    Setup("vLLM", "1 server, no more RAM than GPU cache", FULL, "small-ram", "simple"),
     Setup("SGLang", "1 engine", FULL, "dense", "write_through"),
     Setup("SGLang", "1 engine", WINDOWED, "windowed", "write_through"),
     Setup("SGLang", "1 engine", RECURRENT, "recurrent", "write_through"),
@@ -78,12 +81,14 @@ THREE_SERVERS = {
     "windowed": "Windowed",
     "recurrent": "Recurrent",
     "tool-loops-round-robin": "Tool loops",
+    "round-robin-disks": "Disks",
 }
 ONE_SERVER = {
     "one-server": "RAM only",
     "chat": "Chat",
     "batch-job": "Batch job",
     "tool-loops": "Tool loops",
+    "small-ram": "Small RAM",
     "full-disks": "Full disks",
 }
 SGLANG_ALONE = {"dense": "Full attention", "windowed": "Windowed", "recurrent": "Recurrent", "disk": "With a disk"}
@@ -588,7 +593,10 @@ TABLES: dict[str, Callable[[Results], str]] = {
     "sglang_memory": lambda r: bytes_table(
         r.sglang, SGLANG_ALONE | SGLANG_POOLED, "Pages in RAM + on disk, MiB", "ram_bytes", "disk_bytes"
     ),
-    "load_conditions": lambda r: load_report.conditions_text(r.load),
+    "agents_conditions": lambda r: load_report.conditions_text(r.load, of_agents=True),
+    "load_agents": lambda r: load_report.agents_table(r.load),
+    "load_stages": lambda r: load_report.stages_table(r.load),
+    "load_conditions": lambda r: load_report.conditions_text(r.load, of_agents=False),
     "load_hits": lambda r: load_report.hits_table(r.load),
     "sessions_conditions": sessions_conditions_text,
     "session_ids": session_ids_table,

@@ -6,9 +6,11 @@
 - gpus: the time that steps and copies take
 - engines: what a run needs of an engine
 - engine_vllm, engine_sglang: the real schedulers, with GPUs that sleep
-- offloading: the worker of vLLM's own offloading
+- files: vLLM's own offloading with its file tier, on simulated disks
+- infinite: the cache that no other can beat
 - systems: the caches below the engines
+- routers: the choice of an engine for each request
 - replay: one run of a case
 - report: the tables
-- plots: the plots
+- plots: the plot
 """

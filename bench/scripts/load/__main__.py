@@ -1,12 +1,12 @@
 """Measure the time to first token under load. GPUs, disks and links are simulated, and kvtier runs in real time.
 
     make bench-load
-    make bench-load BENCHFLAGS="mixed-0.9 'slow-*' agents-60/kvtier-disk"
+    make bench-load BENCHFLAGS="mixed-0.9 'slow-*' agents-sticky/kvtier-disk"
 
-A case is named SCENARIO/SYSTEM, and a scenario alone selects all its systems. The default is the bursts and a short
-sweep of agents, who replay agent_trace.jsonl.gz in KVTIER_TRACES, or else the generated agent workload.
-Each run replaces that of the same case in the result file. A run that the machine could not keep up with is left
-out, and makes the command fail. Commands that run at the same time need different result files.
+A case is named SCENARIO/SYSTEM, and a scenario alone selects all its systems. The default is the bursts, and the agents
+behind the scoring router. They replay agent_trace.jsonl.gz in KVTIER_TRACES, or else the generated agent workload.
+Each run replaces that of the same case and seed in the result file. A run that the machine could not keep up with is
+left out, and makes the command fail. Commands that run at the same time need different result files.
 """
 
 from __future__ import annotations
@@ -59,37 +59,41 @@ class Recorder:
         self._running: dict[futures.Future[Any], tuple[str, dict[str, Any], contextlib.ExitStack]] = {}
         gc.freeze()
 
-    def run(self, cases: list[str]) -> None:
-        waiting = list(cases)
+    def run(self, cases: list[str], seeds: list[int]) -> None:
+        waiting = [(case, seed) for seed in seeds for case in cases]
         while waiting or self._running:
             if waiting and len(self._running) < self._args.jobs:
-                self._start(waiting.pop(0))
+                self._start(*waiting.pop(0))
             for run in futures.wait(self._running, START_INTERVAL, futures.FIRST_COMPLETED).done:
                 self._finish(run)
 
-    def _start(self, case: str) -> None:
+    def _start(self, case: str, seed: int) -> None:
         scenario, system, binary = CASES[case], case.partition("/")[2], self._args.throttled
-        conditions = results.conditions(binary) | {"seed": self._args.seed}
+        conditions = results.conditions(binary) | {"seed": seed}
+        if system.startswith("kvtier"):
+            conditions["stretch"] = self._args.stretch
         if isinstance(scenario, Agents):
             conditions["workload"] = self._trace_name
-        clients = workload.build(scenario, self._args.seed, self._trace)
+        clients = workload.build(scenario, seed, self._trace)
 
         process = contextlib.ExitStack()
-        run = process.enter_context(child.start(replay.run, system, scenario, clients, binary))
+        run = process.enter_context(child.start(replay.run, system, scenario, clients, binary, self._args.stretch))
         self._running[run] = case, {"scenario": dataclasses.asdict(scenario), "conditions": conditions}, process
 
     def _finish(self, run: futures.Future[Any]) -> None:
         case, description, process = self._running.pop(run)
+        seed = str(description["conditions"]["seed"])
+        runs_by_seed = self._result["cases"].setdefault(case, {})
         try:
             with process:
                 figures = run.result()
-            print(f"{case}: {figures}")
+            print(f"{case}, seed {seed}: {figures}")
             check(case, figures)
-            self._result["cases"][case] = figures | description
+            runs_by_seed[seed] = figures | description
         except Exception:  # the other runs go on, and the command fails after them
-            print(f"{case} failed:\n{traceback.format_exc()}", file=sys.stderr)
+            print(f"{case} failed with seed {seed}:\n{traceback.format_exc()}", file=sys.stderr)
             self.failed.append(case)
-            self._result["cases"].pop(case, None)
+            runs_by_seed.pop(seed, None)
         results.write(self._args.json, self._result)
 
     def close(self) -> None:
@@ -111,7 +115,7 @@ def check(case: str, figures: dict[str, float]) -> None:
     elif figures["lag"] > MAX_LAG:
         raise RuntimeError(
             f"the machine was behind for {figures['lag']:.1%} of the run, want at most {MAX_LAG:.0%}; "
-            "repeat it with fewer --jobs, or on a less busy machine"
+            "repeat it with fewer --jobs, with --stretch, or on a less busy machine"
         )
 
 
@@ -124,13 +128,20 @@ def main() -> None:
     parser.add_argument("--throttled", default="bin/throttled/kvtier", help="path of the build that the nodes run")
     parser.add_argument("--json", type=Path, default=Path("bin/results/load.json"), help="file for the results")
     parser.add_argument("--jobs", type=int, default=3, help="cases that run at the same time (default: 3)")
-    parser.add_argument("--seed", type=int, default=1, help="selects the arrivals and the agents (default: 1)")
+    parser.add_argument(
+        "--seed", type=int, action="append", help="selects the arrivals and the agents; may be repeated (default: 1)"
+    )
+    parser.add_argument(
+        "--stretch", type=float, default=1, help="real seconds for each simulated one, on a slow machine (default: 1)"
+    )
     args = parser.parse_args()
     for pattern in args.patterns:
         if not select(pattern):
             parser.error(f"no case matches {pattern}; --help lists them")
     if args.jobs < 1:
         parser.error("--jobs must be at least 1")
+    if args.stretch < 1:
+        parser.error("--stretch must be at least 1")
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the runs' files leave /dev/shm
     sys.stdout.reconfigure(line_buffering=True)
@@ -141,7 +152,7 @@ def main() -> None:
 
     has_agents = any(isinstance(CASES[case], Agents) for case in cases)
     with contextlib.closing(Recorder(args, has_agents)) as recorder:
-        recorder.run(cases)
+        recorder.run(cases, args.seed or [1])
     if recorder.failed:
         sys.exit(f"these cases have no result: {' '.join(recorder.failed)}")
 

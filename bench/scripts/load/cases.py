@@ -7,10 +7,21 @@ from dataclasses import dataclass, replace
 ENGINES = ("vllm", "sglang")
 SYSTEMS = {
     "none": "No cache",
-    "offloading": "vLLM's offloading",
-    "offloading-lazy": "vLLM's offloading, lazy",
+    "infinite": "An infinite, instant cache",
+    "files": "vLLM's file tier",
+    "files-limited": "vLLM's file tier, 6 GB/s per job",
     "kvtier-ram": "kvtier, RAM only",
     "kvtier-disk": "kvtier, with disks",
+}
+ROUTERS = {"sticky": "Sticky", "scoring": "Scoring, as llm-d", "least-conn": "`least_conn`"}
+
+# Where a request can be until its first token.
+STAGES = {
+    "arrival": "Engine's current step",  # an engine takes new requests only between two steps
+    "queue": "Queue",  # for KV space, or for a share of a step's tokens
+    "lookup": "Cache's answer",  # vLLM's file tier also reads its disks before it answers
+    "load": "Load",
+    "prefill": "Prefill",
 }
 
 GB = 1e9
@@ -38,11 +49,14 @@ STEP_TOKENS = 8192
 DECODE_RATE = 50  # tokens per second, of a request
 DECODE_STRIDE = 5  # the generated tokens that one step stands for, again to save CPU time
 COPY_RATE = 200 * GB  # between RAM and all GPUs of an engine, in each direction
-LINK_RATE = 12 * GB  # at which a node sends
 WRITE_RATE = 12 * GB  # of a server's disks
 
-# A system serves a number of agents if nine requests in ten have their first token within a limit, in seconds.
-LATENCY_LIMITS = (5.0, 10.0)
+# vLLM's file tier gives each load to one thread, which reads one file after the other. This is our guess at its rate.
+FILE_JOB_RATE = 6 * GB
+
+# The weights of llm-d's scorers. A private cache does best with a higher weight for prefixes than llm-d's default.
+QUEUE_WEIGHT = KV_USAGE_WEIGHT = 2
+SHARED_PREFIX_WEIGHT, PRIVATE_PREFIX_WEIGHT = 3, 4
 
 
 @dataclass(frozen=True)
@@ -52,6 +66,8 @@ class Scenario:
     engine: str = "vllm"  # a run can have only one SGLang engine, and no agents with it
     servers: int = 1
     engine_servers: tuple[int, ...] = (0,)  # each engine's server
+    router: str = "sticky"  # one of ROUTERS
+    link_rate: float = 12 * GB  # at which a node sends
     is_hybrid: bool = True  # the model also has a sliding window, so that an incomplete load is useless
     read_rate: float = 25 * GB  # of a server's disks together
     writes_take_time: bool = False  # in which the disks do not read
@@ -104,16 +120,16 @@ class BehindBatchJob(Scenario):
 
 @dataclass(frozen=True)
 class Agents(Scenario):
-    """Agents that each stay on one server, and send a request only after the reply to the last."""
+    """Agents that each send a request only after the reply to the last. Their conversations are sessions."""
 
     servers: int = 3
     engine_servers: tuple[int, ...] = (0, 1, 2)
     is_hybrid: bool = False
     writes_take_time: bool = True
     is_on_disk: bool = False
-    agents: int = 0
-    lead_in: float = 30  # seconds before the counted ones
-    seconds: float = 150
+    agents: int = 111  # with which, in a model, the best private cache has a p90 of 5 s
+    lead_in: float = 180  # seconds in which nothing is counted, and the caches learn the traffic
+    seconds: float = 600
 
 
 _MIXED = Stream(lengths=(SHORT, SHORT, MEDIUM, MEDIUM, LONG))
@@ -154,11 +170,13 @@ HITS |= {
 _QUEUE_FROM_PEER = replace(_FROM_PEER, hits=20, reply_tokens=3000, is_hybrid=False, is_on_disk=False)
 DISKLESS_HITS = {"peer-queue": _QUEUE_FROM_PEER, "peer-queue-full": replace(_QUEUE_FROM_PEER, is_full=True)}
 
-AGENTS = {f"agents-{count}": Agents(agents=count) for count in range(12, 241, 12)}
+# Only kvtier uses the links, so the other systems do not run again with fast ones.
+AGENTS = {f"agents-{router}": Agents(router=router) for router in ROUTERS}
+AGENTS |= {f"{name}-fast-links": replace(scenario, link_rate=50 * GB) for name, scenario in AGENTS.items()}
 
 # These only show that the benchmark runs.
 TINY = {
-    "tiny-agents": Agents(agents=24, lead_in=0, seconds=10),
+    "tiny-agents": Agents(router="scoring", agents=24, lead_in=1, seconds=10),
     "tiny-stream": replace(HITS["peer-overloaded"], engine_servers=(0, 1), lengths=(SHORT,), seconds=1),
     "tiny-faults": replace(HITS["hostile-disk"], hits=1, blocks=MEDIUM, has_straggler=True, fault="hung-disk"),
     "tiny-sglang": replace(HITS["sglang-burst"], hits=2, blocks=MEDIUM),
@@ -169,19 +187,13 @@ SCENARIOS = HITS | DISKLESS_HITS | AGENTS | TINY
 
 
 def _systems_of(name: str) -> tuple[str, ...]:
+    if name.endswith("-fast-links"):
+        return ("kvtier-disk",)
     if isinstance(SCENARIOS[name], Agents):
-        return tuple(SYSTEMS)
+        return ("kvtier-disk", "files", "files-limited", "infinite")
     return ("none", "kvtier-ram" if name in DISKLESS_HITS else "kvtier-disk")
 
 
 CASES = {f"{name}/{system}": scenario for name, scenario in SCENARIOS.items() for system in _systems_of(name)}
 
-# The default run has few points, so each system's lie around its limit. Small runs accompany the largest.
-_SWEEP = {
-    "kvtier-disk": (192, 48, 108, 168, 120, 144),
-    "kvtier-ram": (96, 108, 120, 144),
-    "offloading": (48, 96, 108, 120, 144, 168),
-    "none": (24, 48, 60, 72),
-}
-DEFAULT_CASES = [f"agents-{count}/{system}" for system, counts in _SWEEP.items() for count in counts]
-DEFAULT_CASES += ["burst/*", "sglang-burst/*"]
+DEFAULT_CASES = ["agents-scoring-fast-links/*", "agents-scoring/*", "burst/*", "sglang-burst/*"]

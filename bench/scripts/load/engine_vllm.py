@@ -17,7 +17,7 @@ from cluster.workload import MAX_PROMPT_TOKENS
 from engine_vllm_child import transfer_config
 from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker
 from vllm import SamplingParams
-from vllm.v1.request import Request
+from vllm.v1.request import Request, RequestStatus
 
 from kvtier._integration import blocks
 from kvtier.types import Layout
@@ -107,14 +107,42 @@ class Engine(SimulatedEngine):
         self.prefill_tokens = 0
         self._is_busy = False
         self._step_began = self._step_ended = 0.0
+        self._unanswered: set[Request] = set()  # for which the connector had no answer in the latest step
+        self._loaded: set[str] = set()  # the IDs of the requests whose load had ended before that step
         model = write_model(directory, max_tokens, RANKS, head_size)
         super().__init__(model, "", layers, kv_heads=RANKS, engine=options)
         self.core.log_stats = self.scheduler.log_stats = False
         for worker in self.workers:
             worker.engine = self
+        if connector is not None:
+            self._watch_lookups(self.scheduler.connector)
+
+    def _watch_lookups(self, connector: Any) -> None:
+        look_up = connector.get_num_new_matched_tokens
+
+        def look_up_and_record(request: Request, computed_tokens: int) -> tuple[int | None, bool]:
+            tokens, is_async = look_up(request, computed_tokens)
+            if tokens is None:
+                self._unanswered.add(request)
+            return tokens, is_async
+
+        connector.get_num_new_matched_tokens = look_up_and_record
 
     def submit(self, turn: Turn) -> Any:
-        return self.add(turn.prompt(), math.ceil(turn.reply_tokens / cases.DECODE_STRIDE), priority=turn.priority)
+        params = {"kvtier": {"session": turn.session}} if turn.session else None
+        steps = math.ceil(turn.reply_tokens / cases.DECODE_STRIDE)
+        return self.add(turn.prompt(), steps, params, priority=turn.priority)
+
+    def load_metrics(self) -> tuple[int, float]:
+        _, waiting_requests = self.scheduler.get_request_counts()
+        return waiting_requests, self.scheduler.kv_cache_manager.usage
+
+    def stage_of(self, request: Any) -> str:
+        if request in self._unanswered:
+            return "lookup"
+        if request.status == RequestStatus.WAITING_FOR_REMOTE_KVS:
+            return "queue" if request.request_id in self._loaded else "load"
+        return "queue" if request.status in (RequestStatus.WAITING, RequestStatus.PREEMPTED) else "prefill"
 
     def has_requests(self) -> bool:
         return self.scheduler.has_requests()
@@ -139,6 +167,8 @@ class Engine(SimulatedEngine):
         now = clock.now()
         is_consecutive = self._is_busy and now - self._step_ended < gpus.TOLERATED_DELAY
         self._step_began = self._step_ended if is_consecutive else now
+        self._unanswered.clear()
+        self._loaded = set(self.scheduler.finished_recving_kv_req_ids)
         _, has_computed = self.core.step_fn()
         self._is_busy = has_computed and self.scheduler.has_unfinished_requests()
         return has_computed

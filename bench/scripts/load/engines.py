@@ -47,6 +47,14 @@ class Engine(Protocol):
 
     def close(self) -> None: ...
 
+    # Only with agents.
+
+    def load_metrics(self) -> tuple[int, float]:
+        """Return the number of waiting requests and the KV cache's usage from 0 to 1, as a router would scrape them."""
+
+    def stage_of(self, request: Any) -> str:
+        """Return the one of cases.STAGES in which a request without a token has spent the latest step."""
+
     # Only with kvtier.
 
     @staticmethod

@@ -31,7 +31,7 @@ class Bus:
         self._busy_until = 0.0
 
     def enqueue(self, pages: int) -> float:
-        """Add a copy, and return the monotonic time at which it ends."""
+        """Add a copy, and return the time at which it ends."""
         with self._lock:
             start = max(self._busy_until, clock.now())
             self._busy_until = start + pages * cases.PAGE_BYTES / self._rate

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import json
+import statistics
 from pathlib import Path
 from typing import Any
 
 from results import format_table
 
-from load.cases import CASES, LATENCY_LIMITS, SCENARIOS, SYSTEMS, Agents, BehindBatchJob
+from load.cases import AGENTS, CASES, GB, ROUTERS, SCENARIOS, STAGES, SYSTEMS, Agents, BehindBatchJob
 
 Run = dict[str, Any]
-Runs = dict[str, Run]  # by case
+Runs = dict[str, list[Run]]  # by case, in the order of their seeds
 
 _COUNTS = ("Tokens computed", "Unused reads", "Failed loads", "Skipped saves")
 _NOT_APPLICABLE = "–"
@@ -19,36 +20,20 @@ _NOT_APPLICABLE = "–"
 
 def read(path: Path) -> Runs:
     """Return the runs of a result file, in the order of CASES. A missing file has none."""
-    runs = json.loads(path.read_text())["cases"] if path.exists() else {}
-    return {case: runs[case] for case in CASES if case in runs}
+    cases = json.loads(path.read_text())["cases"] if path.exists() else {}
+    return {case: [cases[case][seed] for seed in sorted(cases[case], key=int)] for case in CASES if cases.get(case)}
 
 
-def sweep(runs: Runs, system: str) -> dict[int, Run]:
-    """Return a system's runs with agents, by their rising number."""
-    own = [case for case in runs if case.endswith(f"/{system}") and isinstance(CASES[case], Agents)]
-    return {CASES[case].agents: runs[case] for case in sorted(own, key=lambda case: CASES[case].agents)}
-
-
-def capacity(points: dict[int, Run], limit: float) -> tuple[int | None, int | None]:
-    """Return the last point of a sweep before the latency limit is exceeded, and the next. Either may be missing."""
-    served = None
-    for agents, run in points.items():
-        if run["ttft_p90"] > limit:
-            return served, agents
-        served = agents
-    return served, None
+def first_run(runs: Runs, case: str) -> Run | None:
+    return runs[case][0] if case in runs else None
 
 
 def unused_share(run: Run) -> float:
     """Return the share of the bytes that kvtier has read for the engines, but that no request has used.
 
-    It is exact if each prompt is requested once, from a disk or a peer. Agents also hit the local RAM, so for them
-    it counts discarded copies and abandoned prefetches, although not all blocks of those have been read.
+    It assumes that each prompt is requested once, from a disk or a peer.
     """
-    slow_bytes = max(run["disk_read_bytes"], run["peer_read_bytes"])
-    read_bytes = max(slow_bytes, run["copied_bytes"])
-    if "agents" in run["scenario"]:
-        read_bytes = run["copied_bytes"] + min(run["wasted_prefetch_bytes"], slow_bytes)
+    read_bytes = max(run["disk_read_bytes"], run["peer_read_bytes"], run["copied_bytes"])
     return 1 - run["used_bytes"] / read_bytes if read_bytes else 0.0
 
 
@@ -67,45 +52,63 @@ def _seconds(run: Run | None, *keys: str) -> str:
     return " / ".join(f"{run[key]:.1f}" for key in keys) if run else "not run"
 
 
-def conditions_text(runs: Runs) -> str:
+def conditions_text(runs: Runs, of_agents: bool) -> str:
+    """Describe the runs with agents, or else all others."""
+    selected = [(case, run) for case in runs for run in runs[case] if isinstance(CASES[case], Agents) == of_agents]
+
     def values(key: str, system: str = "") -> str:
-        found = {run["conditions"].get(key) for case, run in runs.items() if f"/{system}" in case}
+        found = {run["conditions"].get(key) for case, run in selected if f"/{system}" in case}
         return ", ".join(sorted(map(str, found - {None}))) or "none"
 
-    lag = max((run["lag"] for run in runs.values()), default=0)
+    lag = max((run["lag"] for _, run in selected), default=0)
+    stretch = max((run["conditions"].get("stretch", 1) for _, run in selected), default=1)
     return (
-        f"Simulated on {values('date')} with build `{values('kvtier', 'kvtier')}`, on {values('cpus')} CPUs."
-        f" Each case ran once.\nThe machine was behind for at most {lag:.1%} of a run."
+        f"Simulated on {values('date')} with build `{values('kvtier', 'kvtier')}`, on {values('cpus')} CPUs.\n"
+        + (f"In kvtier's runs, a simulated second took up to {stretch:g} real ones.\n" if stretch > 1 else "")
+        + f"The machine was behind for at most {lag:.1%} of a run."
     )
 
 
-def capacity_table(runs: Runs) -> str:
-    rows = []
-    for system, title in SYSTEMS.items():
-        if points := sweep(runs, system):
-            rows.append([title, *(_format_capacity(*capacity(points, limit)) for limit in LATENCY_LIMITS)])
-    return format_table(["System", *(f"Agents served with a p90 within {limit:g} s" for limit in LATENCY_LIMITS)], rows)
-
-
-def _format_capacity(served: int | None, too_many: int | None) -> str:
-    if served is None:
-        return f"fewer than {too_many}"
-    return f"{served}, but not {too_many}" if too_many else f"at least {served}"
+def _agent_cases(runs: Runs) -> list[tuple[str, list[str]]]:
+    """Return each case with agents that has run, and the cells that name its router and its system."""
+    cases = []
+    for case in runs:
+        name, _, system = case.partition("/")
+        if name in AGENTS:
+            scenario = AGENTS[name]
+            links = f", {scenario.link_rate / GB:g} GB/s links" if system.startswith("kvtier") else ""
+            title = f"kvtier{links}" if links else SYSTEMS[system]
+            cases.append((case, [ROUTERS[scenario.router], title]))
+    return sorted(cases, key=lambda entry: list(ROUTERS).index(CASES[entry[0]].router))
 
 
 def agents_table(runs: Runs) -> str:
+    """Give the median of each figure over the seeds, and the range of the p90."""
     rows = []
-    for system, title in SYSTEMS.items():
-        for agents, run in sweep(runs, system).items():
-            times = _seconds(run, "ttft_mean", "ttft_p90", "ttft_p99")
-            rows.append([title, str(agents), str(run["requests"]), times, *_counts(run)])
-    return format_table(["System", "Agents", "Requests", "Mean / p90 / p99, s", *_COUNTS], rows)
+    for case, titles in _agent_cases(runs):
+        seeds = runs[case]
+        p90s = [run["ttft_p90"] for run in seeds]
+        p90 = f"{statistics.median(p90s):.1f}" + (f" ({min(p90s):.1f}–{max(p90s):.1f})" if len(seeds) > 1 else "")
+        mean = statistics.median(run["ttft_mean"] for run in seeds)
+        computed = statistics.median(run["prefill_tokens"] / run["prompt_tokens"] for run in seeds)
+        moved = statistics.median(run["moved_requests"] / run["requests"] for run in seeds)
+        rows.append([*titles, str(len(seeds)), p90, f"{mean:.1f}", f"{computed:.1%}", f"{moved:.0%}"])
+    return format_table(["Router", "Cache", "Seeds", "p90, s", "Mean, s", "Tokens computed", "Turns moved"], rows)
+
+
+def stages_table(runs: Runs) -> str:
+    """Give the mean seconds that the slowest tenth of the requests spend in each stage, over all seeds."""
+    rows = []
+    for case, titles in _agent_cases(runs):
+        seconds = (statistics.mean(run[f"slow_{stage}_seconds"] for run in runs[case]) for stage in STAGES)
+        rows.append([*titles, *(f"{each:.1f}" for each in seconds)])
+    return format_table(["Router", "Cache", *STAGES.values()], rows)
 
 
 def hits_table(runs: Runs) -> str:
     rows = []
     for name, scenario in SCENARIOS.items():
-        baseline, run = runs.get(f"{name}/none"), runs.get(f"{name}/kvtier-disk")
+        baseline, run = first_run(runs, f"{name}/none"), first_run(runs, f"{name}/kvtier-disk")
         if run is None or isinstance(scenario, Agents):
             continue
 

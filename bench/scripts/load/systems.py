@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import random
 import signal
 import threading
@@ -37,6 +38,8 @@ TOKENS = {"engines": "e" * 32, "rival": "r" * 32}  # by tenant
 class System:
     """No cache but the engine's own, in the GPUs' memory."""
 
+    prefix_weight = cases.SHARED_PREFIX_WEIGHT  # for the scoring router
+
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
 
@@ -69,25 +72,44 @@ class System:
         pass
 
 
-class Offloading(System):
-    """vLLM's SimpleCPUOffloadConnector, with all of a server's RAM. If lazy, it saves only what the GPUs evict."""
-
-    def __init__(self, scenario: Scenario, is_lazy: bool) -> None:
-        from load import offloading  # SGLang's runs must not import vLLM
-
-        super().__init__(scenario)
-        self._is_lazy = is_lazy
-        self._worker = offloading.install()
+class Infinite(System):
+    """A cache without any limit or cost."""
 
     def connector(self, server: int) -> dict[str, Any]:
-        return {
-            "kv_connector": "SimpleCPUOffloadConnector",
-            "kv_role": "kv_both",
-            "kv_connector_extra_config": {"cpu_bytes_to_use": cases.RAM_BYTES, "lazy_offload": self._is_lazy},
-        }
+        return {"kv_connector": "InfiniteConnector", "kv_connector_module_path": "load.infinite", "kv_role": "kv_both"}
+
+
+class FileOffloading(System):
+    """vLLM's OffloadingConnector, with all of a server's RAM, and a private file tier on its disks."""
+
+    prefix_weight = cases.PRIVATE_PREFIX_WEIGHT
+
+    def __init__(self, scenario: Scenario, directory: Path, job_rate: float) -> None:
+        super().__init__(scenario)
+        self._directory = directory
+        self._job_rate = job_rate
+        self._tiers: list[Any] = []
+
+    def connector(self, server: int) -> dict[str, Any]:
+        tier = {"type": "FileTier", "module_path": "load.files", "root_dir": str(self._directory)}
+        settings = {"spec_name": "TieringSpec", "spec_module_path": "load.files", "secondary_tiers": [tier]}
+        settings["cpu_bytes_to_use"] = cases.RAM_BYTES
+        return {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": settings}
+
+    def attach(self, engine: Engine) -> None:
+        self._tiers += engine.scheduler.connector.connector_scheduler.manager.secondary_tiers
 
     def throttle(self) -> None:
-        self._worker.is_timed = True
+        from load import files  # SGLang's runs must not import vLLM
+
+        files.Worker.is_timed = True
+        for tier in self._tiers:
+            tier.read_rate = self.scenario.read_rate
+            tier.write_rate = cases.WRITE_RATE
+            tier.job_rate = self._job_rate
+
+    def counts(self, engines: list[Engine]) -> Counter[str]:
+        return sum((tier.counts for tier in self._tiers), super().counts(engines))
 
 
 class Kvtier(System):
@@ -98,7 +120,7 @@ class Kvtier(System):
 
         # The last two are what a node would choose on a server with many cores and such a link.
         flags = [f"--ram={cases.RAM_BYTES + NODE_STAGING_BYTES}B", f"--nvme={cases.DISK_BYTES if has_disks else 0}B"]
-        flags += ["--peer-connections=4", f"--spill-bandwidth={cases.LINK_RATE / 8:.0f}B"]
+        flags += ["--peer-connections=4", f"--spill-bandwidth={clock.real_rate(scenario.link_rate) / 8:.0f}B"]
         if scenario.has_rival:
             tenants = [{"name": name, "tokens": [{"secret": token}]} for name, token in TOKENS.items()]
             (directory / "config.yaml").write_text(json.dumps({"tenants": tenants}))
@@ -137,6 +159,11 @@ class Kvtier(System):
     def _write(self, client: kvtier.Client, hashes: list[bytes]) -> None:
         """Store what a hit on the whole prompt needs."""
         ns = client.register(self._layout)
+
+        # An engine looks a prompt up before it saves it. Without that, the node's eviction policy would take each
+        # batch of the write for a prompt of its own, and learn from those.
+        client.lookup(ns, hashes, ask_node=True)
+
         full_parts = sum(1 << i for i, part in enumerate(self._layout.parts) if not part.last_blocks)
         options = {"durable": self._has_disks, "timeout": WAIT_SECONDS, "raise_on_failure": True}
         client.write(ns, hashes, lambda *_: None, parts=full_parts, **options)
@@ -147,11 +174,11 @@ class Kvtier(System):
 
     def _set_rates(self, server: int, read_rate: float) -> None:
         node = self._cluster.nodes[server]
-        rates = {"read": read_rate, "send": cases.LINK_RATE}
+        rates = {"read": read_rate, "send": self.scenario.link_rate}
         if self.scenario.writes_take_time:
             rates["write"] = cases.WRITE_RATE
         file = Path(f"{node.socket}.rates")
-        file.write_text(json.dumps(rates))
+        file.write_text(json.dumps({device: clock.real_rate(rate) for device, rate in rates.items()}))
         node.process.send_signal(signal.SIGUSR2)
         wait_until(f"the rates of {node.name}", lambda: not file.exists())
 
@@ -210,7 +237,8 @@ class Kvtier(System):
         counts["disk_read_bytes"] = total(metrics, "kvtier_disk_read_bytes_total")
         counts["disk_written_bytes"] = total(metrics, "kvtier_disk_written_bytes_total")
         counts["peer_read_bytes"] = total(metrics, "kvtier_transport_received_bytes_total")
-        counts["wasted_prefetch_bytes"] = total(metrics, "kvtier_tier_prefetch_wasted_blocks_total") * BLOCK_BYTES
+        counts["borrowed_blocks"] = total(metrics, "kvtier_tier_borrowed_blocks_total")
+        counts["adopted_blocks"] = total(metrics, "kvtier_tier_adopted_blocks_total")
         counts["dropped_writebacks"] = total(metrics, "kvtier_tier_dropped_writebacks_total")
         return counts
 
@@ -220,9 +248,8 @@ class Kvtier(System):
 
 def start(name: str, scenario: Scenario, binary: str, directory: Path) -> System:
     """Start one of cases.SYSTEMS."""
-    product, _, variant = name.partition("-")
-    if product == "kvtier":
-        return Kvtier(scenario, directory, binary, has_disks=variant == "disk")
-    if product == "offloading":
-        return Offloading(scenario, is_lazy=variant == "lazy")
-    return System(scenario)
+    if name.startswith("kvtier"):
+        return Kvtier(scenario, directory, binary, has_disks=name == "kvtier-disk")
+    if name.startswith("files"):
+        return FileOffloading(scenario, directory, cases.FILE_JOB_RATE if name == "files-limited" else math.inf)
+    return Infinite(scenario) if name == "infinite" else System(scenario)

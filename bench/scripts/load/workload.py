@@ -42,6 +42,7 @@ class Turn:
     reply_tokens: int = 1
     is_straggler: bool = False
     priority: int = 0  # lower is more urgent
+    session: str = ""  # the name of its conversation, if the client sends one
 
     def prompt(self) -> list[int]:
         """Return the token IDs."""
@@ -53,9 +54,9 @@ class Turn:
 
 @dataclass(frozen=True)
 class Client:
-    """Sends its turns to one engine, one after the other."""
+    """Sends its turns one after the other."""
 
-    engine: int
+    engine: int  # that has served it before the run, and to which sticky routing sends it
     turns: list[Turn]
     history: list[tuple[float, Turn]]  # what the cache has been given, and how many seconds before the run
 
@@ -135,7 +136,9 @@ def _agent(timeline: list[tuple[float, Row]], start: float, end: float, engine: 
     for second, row in timeline:
         if start <= second < end:
             blocks = [own_ids[block] for block in blocks_of(row)]
-            turns.append(Turn(blocks, second - replied, max(row["input_length"] % BLOCK_TOKENS, 1), _reply_tokens(row)))
+            tail_tokens = max(row["input_length"] % BLOCK_TOKENS, 1)
+            session = f"conversation-{blocks[: CONVERSATION_TOKENS // BLOCK_TOKENS][-1]}" if blocks else ""
+            turns.append(Turn(blocks, second - replied, tail_tokens, _reply_tokens(row), session=session))
             replied = second + _reply_tokens(row) / DECODE_RATE
 
     # The history has the latest request, which takes space even if nothing reuses it, and the earlier ones that

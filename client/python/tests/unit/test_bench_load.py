@@ -7,7 +7,7 @@ from launcher import ROOT
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "bench/scripts")
-    from load import cases, report, workload
+    from load import cases, report, routers, workload
 
 # Two interleaved conversations. Each has a turn every 20 s, which adds a block and takes 2 s to decode.
 TRACE = [
@@ -42,7 +42,7 @@ def test_long_hits_arrive_among_misses() -> None:
 
 
 def test_agents_resume_conversations_of_their_own() -> None:
-    agents = workload.build(cases.Agents(agents=3), 1, TRACE)
+    agents = workload.build(cases.Agents(agents=3, lead_in=30, seconds=150), 1, TRACE)
     assert [agent.engine for agent in agents] == [0, 1, 2]
     assert len({agent.turns[0].blocks[0] for agent in agents}) == 3
     for agent in agents:
@@ -51,16 +51,37 @@ def test_agents_resume_conversations_of_their_own() -> None:
         assert age + agent.turns[0].pause == pytest.approx(20)
         assert {turn.pause for turn in agent.turns[1:]} == {18}
 
-    assert workload.build(cases.Agents(agents=6), 1, TRACE)[:3] == agents
+    assert workload.build(cases.Agents(agents=6, lead_in=30, seconds=150), 1, TRACE)[:3] == agents
+
+
+def test_each_conversation_of_each_agent_is_a_session() -> None:
+    agents = workload.build(cases.Agents(agents=3, lead_in=0, seconds=100), 1, TRACE[::2])
+    sessions = [{turn.session for turn in agent.turns} for agent in agents]
+    assert [len(each) for each in sessions] == [1, 1, 1]
+    assert len(set.union(*sessions)) == 3
 
 
 @pytest.mark.parametrize(
-    ("latencies", "want"),
-    [((0.5, 1, 2), (24, 36)), ((0.5, 2, 0.5), (12, 24)), ((2, 2, 2), (None, 12)), ((0.5, 0.5, 0.5), (36, None))],
+    ("prefix_weight", "waiting_requests", "kv_usage", "want"),
+    [
+        (3, 5, 0.4, 0),  # the longest queue alone does not outweigh the prefix
+        (3, 1, 0.9, 1),
+        (4, 1, 0.9, 0),
+        (3, 0, 0.9, 0),
+    ],
 )
-def test_capacity_ends_where_the_limit_is_first_exceeded(latencies: tuple[float, ...], want: object) -> None:
-    runs = {f"agents-{12 * i}/none": {"ttft_p90": each} for i, each in enumerate(latencies, 1)}
-    assert report.capacity(report.sweep(runs, "none"), limit=1) == want
+def test_scoring_router_weighs_the_prefix_against_the_load(
+    prefix_weight: int, waiting_requests: int, kv_usage: float, want: int
+) -> None:
+    router = routers.Router("scoring", 2, prefix_weight)
+    router.endpoints[0] = routers.Endpoint(waiting_requests, kv_usage, sent_blocks=set(range(100)))
+    assert router.choose(home=1, blocks=list(range(100))) == want
+
+
+def test_agents_table_has_the_median_and_range_of_the_seeds() -> None:
+    run = {"ttft_mean": 1, "prefill_tokens": 4, "prompt_tokens": 100, "moved_requests": 1, "requests": 10}
+    runs = {"agents-scoring-fast-links/kvtier-disk": [run | {"ttft_p90": p90} for p90 in (6, 3, 4)]}
+    assert "| kvtier, 50 GB/s links | 3 | 4.0 (3.0–6.0) | 1.0 | 4.0% | 10% |" in report.agents_table(runs)
 
 
 @pytest.mark.parametrize(
@@ -68,9 +89,8 @@ def test_capacity_ends_where_the_limit_is_first_exceeded(latencies: tuple[float,
     [
         ({"disk_read_bytes": 60, "peer_read_bytes": 60}, 0),  # from a peer's disk
         ({"disk_read_bytes": 80}, 0.25),
-        ({"scenario": {"agents": 1}, "copied_bytes": 100, "disk_read_bytes": 30, "wasted_prefetch_bytes": 20}, 0.5),
     ],
 )
 def test_unused_reads(counts: dict[str, object], want: float) -> None:
-    run = {"used_bytes": 60, "copied_bytes": 60, "disk_read_bytes": 0, "peer_read_bytes": 0, "scenario": {}}
+    run = {"used_bytes": 60, "copied_bytes": 60, "disk_read_bytes": 0, "peer_read_bytes": 0}
     assert report.unused_share(run | counts) == want
