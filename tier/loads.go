@@ -148,6 +148,16 @@ func (t *loadTable) removeReader(f *fetch) {
 	delete(t.readers, f)
 }
 
+// isPrefetching reports whether a load has a reader that goes on without waiting for the engine, as its prefetch does.
+func (t *loadTable) isPrefetching(load Load) bool {
+	for f := range t.readers {
+		if f.req.Load.ID == load.ID && !f.req.Windowed {
+			return true
+		}
+	}
+	return false
+}
+
 func (t *loadTable) markActive(reader *fetch, now time.Time) {
 	if load := t.admitted[reader.req.Load.ID]; load != nil {
 		load.activeAt = now

@@ -131,6 +131,38 @@ func TestLoadsFinishInOrder(t *testing.T) {
 	})
 }
 
+func TestEngineCopiesWhileItsPrefetchReads(t *testing.T) {
+	for name, test := range map[string]struct {
+		prefetched  tier.Load
+		firstWindow int
+	}{
+		"the load's own prefetch": {tier.Load{ID: 1}, hitBlocks / 8},
+		"another load's prefetch": {tier.Load{ID: 2, Due: time.Unix(1<<40, 0)}, hitBlocks},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHitsOnDisk(t, 2, 128*mib, func(t *testing.T, cache *testCache) {
+				prefetch, err := cache.Prefetch(tier.PrefetchRequest{
+					Namespace: cache.nsID, Hashes: promptHashes(int(test.prefetched.ID), hitBlocks),
+					Load: test.prefetched, Deadline: time.Now().Add(time.Minute),
+				})
+				if err != nil {
+					t.Fatal(err)
+				}
+				defer prefetch.Cancel()
+
+				load := tier.Load{ID: 1}
+				request := tier.FetchRequest{Hashes: promptHashes(1, hitBlocks), Windowed: true, Load: load}
+				if window, _ := cache.timedFetch(time.Minute, request); window.UsableBlocks != test.firstWindow {
+					t.Errorf("the first window has %d blocks, want %d", window.UsableBlocks, test.firstWindow)
+				}
+				if got := cache.load(1, load); got != hitBlocks {
+					t.Errorf("the load got %d of %d blocks", got, hitBlocks)
+				}
+			})
+		})
+	}
+}
+
 func TestFetchWithoutALoadKeepsItsTurns(t *testing.T) {
 	withHitsOnDisk(t, 4, 128*mib, func(t *testing.T, cache *testCache) {
 		defer cache.startLoads(1, 3, -time.Hour).Wait()
