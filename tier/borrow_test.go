@@ -254,6 +254,24 @@ func TestHitsOnBorrowedCopiesAreReported(t *testing.T) {
 	}
 }
 
+// The request for which a copy was prefetched may be aborted. The owner must still hear of a later request's hit.
+func TestHitOnAnAbandonedPrefetchIsReported(t *testing.T) {
+	withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 8)
+		peer.putPrefix(hashes)
+		cache.prefetchAll(hashes).Cancel()
+
+		time.Sleep(time.Hour)
+		cache.prefetchAll(hashes)
+		cache.fetchPrefixLen(hashes)
+		synctest.Wait()
+		lastUsed := peer.BlockState(paging.BlockID{Namespace: peer.nsID, Hash: hashes[7]}).LastUsed
+		if idle := time.Now().Unix() - int64(lastUsed); idle > 0 {
+			t.Errorf("the owner's blocks have been idle for %d s", idle)
+		}
+	})
+}
+
 // A client that streams its pages first asks which blocks the node has, and does not save those.
 func TestExistenceCheckDoesNotRelyOnABorrowedCopy(t *testing.T) {
 	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
@@ -387,6 +405,43 @@ func TestPrefetchReplacesBorrowedBlocks(t *testing.T) {
 				t.Errorf("with %d blocks beyond the reserve, %d were admitted and %d own blocks evicted",
 					beyondReserve, admitted, lost)
 			}
+		})
+	}
+}
+
+// With small blocks, the index is full before any tier is. A prefetch must then spare the same blocks as in a full tier.
+func TestPrefetchIntoAFullIndex(t *testing.T) {
+	const ownBlocks, wantedBlocks = 64, 16
+	cfg := tier.Config{MaxIndexBytes: ownBlocks * tier.IndexBytesPerBlock(1)}
+	for name, test := range map[string]struct {
+		hasDisk      bool
+		priority     uint8
+		idle         time.Duration
+		wantAdmitted int
+	}{
+		"no disk":               {false, 0, time.Minute, 0},
+		"a disk":                {true, 0, time.Minute, wantedBlocks},
+		"a disk, a recent use":  {true, 0, time.Second, 0},
+		"a disk, a higher rank": {true, 1, time.Minute, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withBorrower(t, cfg, test.hasDisk, func(t *testing.T, cache *testCache, peer *fakePeer) {
+				own, wanted := promptHashes(1, ownBlocks), promptHashes(2, wantedBlocks)
+				cache.putPrefix(own)
+				if test.priority > 0 {
+					cache.retain(own, paging.Retention{Priority: test.priority}, tier.RetainRaise)
+				}
+				peer.putPrefix(wanted)
+
+				time.Sleep(test.idle)
+				admitted := cache.prefetchAll(wanted).AdmittedBlocks
+				if lost := ownBlocks - cache.countOwned(own); admitted != test.wantAdmitted || lost > admitted {
+					t.Errorf("%d blocks were admitted and %d evicted, want %d", admitted, lost, test.wantAdmitted)
+				}
+				if got := cache.fetchPrefixLen(wanted); got != wantedBlocks {
+					t.Errorf("a fetch got %d of %d blocks", got, wantedBlocks)
+				}
+			})
 		})
 	}
 }
