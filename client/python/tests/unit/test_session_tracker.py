@@ -448,6 +448,25 @@ def test_session_follows_a_rollout(nodes: Nodes, engines, caplog: pytest.LogCapt
     assert old.client.lookup(old.ns, hashes).usable_blocks == 9
 
 
+def test_old_engine_resends_no_hash_into_the_new_chain(nodes: Nodes, engines, caplog: pytest.LogCaptureFixture) -> None:
+    node = nodes(bootstrap="true", **CLUSTER)
+    old, new = engines(node), engines(node, layout=dataclasses.replace(LAYOUT, dtype="float64"))
+    with kvtier.Session(old.client, "chat", old.ns) as earlier_turn:
+        write(old.client, old.ns, chain(1, 3))
+        earlier_turn.append(0, chain(1, 3))
+        earlier_turn.wait(30)
+    old_request = old.tracker.begin(SessionParams("chat"), chain(1, 9))
+    eventually("the old engine's open", lambda: old.tracker._sessions_in_use["chat"].session is not None)
+
+    # The old engine's first save repeats the last hash that it has seen in the session, which would fit on here.
+    new.request(SessionParams("chat"), chain(2, 2)).end()
+    new.wait_for_blocks("chat", 2)
+    old.save(old_request, chain(1, 9))
+    old_request.end()
+    eventually("the refusal", lambda: "changed its namespace less than a minute ago" in caplog.text)
+    assert new.blocks("chat") == 2
+
+
 def test_closed_session_is_recreated(nodes: Nodes, engines, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracking, "_RECOVERY_WINDOW", 0.0)
     engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))

@@ -347,7 +347,8 @@ class SessionTracker:
             # Resend the last overlapping hash. If the node accepts it, the whole prefix matches.
             block_idx = min(owner_blocks, len(hashes)) - 1
             if block_idx >= tracked.sent_blocks:
-                append_session(tracked.client, tracked.params.session, block_idx, hashes[block_idx : block_idx + 1])
+                overlap, epoch = hashes[block_idx : block_idx + 1], tracked.session.info.epoch
+                append_session(tracked.client, tracked.params.session, block_idx, overlap, epoch=epoch)
                 tracked.sent_blocks = block_idx + 1
 
         if tracked.sent_blocks >= owner_blocks:
