@@ -99,6 +99,7 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.model_executor.model_runner:ModelRunner": ("model_config", "token_to_kv_pool"),
     "sglang.srt.speculative.base_spec_worker:BaseSpecWorker": ("_draft_model_runners",),
     "sglang.srt.runtime_context:ParallelContext": ("dcp_enabled", "attn_dcp_size"),
+    "sglang.srt.managers.scheduler_components.request_list:IndexedReqList": ("_items",),
     "sglang.srt.mem_cache.kv.plan:TreeSlot": ("component", "window"),
     "sglang.srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator": ("get_kvcache", "state"),
     "sglang.srt.mem_cache.hicache_storage:PoolName": ("KV", "SWA"),

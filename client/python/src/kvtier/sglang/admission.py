@@ -240,14 +240,16 @@ class Admission:
         if stay in self._loaded:
             self._loaded.remove(stay)
             self._pass.has_reached_loaded = True
-        elif any(other.rank <= stay.rank for other in self._loaded):  # it could evict what they have loaded
-            self._pass.has_held_back = True
-            return self._pass_over(request)
-        elif self._pass.has_held_back:
-            # SGLang ranks the requests that have waited for the loaded ones before this one, and cannot return to them
-            # within this pass. They come first in the next.
-            return AddReqResult.OTHER
         else:
+            is_held_back = self._put_loaded_next(stay)  # it could evict what they have loaded
+            if is_held_back:
+                self._pass.has_held_back = True
+                return self._pass_over(request)
+
+            # SGLang ranks the request that was held back before this one, and cannot return to that request within
+            # this pass. So the pass ends, and that request comes first in the next.
+            if self._pass.has_held_back:
+                return AddReqResult.OTHER
             ahead = self._loading_ahead_of(stay)
 
         if ahead and not self._has_place(adder, request, ahead):
@@ -260,6 +262,24 @@ class Admission:
         if ahead and not isinstance(shape, AddReqResult) and shape.is_chunked:
             return AddReqResult.OTHER
         return self._start(adder, stay, shape)
+
+    def _put_loaded_next(self, stay: _Stay) -> bool:
+        """Give the next turns to the loaded requests that a request must not overtake. Returns whether there are any.
+
+        A policy such as `random` may have put them anywhere, and SGLang would match every request on its way there.
+        So they move up in the list that the pass is walking. Nothing waits for those that SGLang has already skipped,
+        for example because their adapter has no slot.
+        """
+        loaded = {other.request: other for other in self._loaded if other.rank <= stay.rank}
+        if not loaded:
+            return False
+
+        queue = self._scheduler.waiting_queue._items
+        following = queue.index(stay.request) + 1
+        moved = [request for request in queue[following:] if request in loaded]
+        queue[following:] = moved + [request for request in queue[following:] if request not in loaded]
+        self._loaded -= {loaded[request] for request in loaded.keys() - moved}
+        return bool(moved)
 
     def _loading_ahead_of(self, stay: _Stay) -> list[Any]:
         """Return the loading requests to which a request must leave their places.

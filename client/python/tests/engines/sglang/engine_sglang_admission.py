@@ -340,6 +340,48 @@ def test_step_matches_only_the_head_of_a_long_queue(run: Run, limit: str) -> Non
     assert run(scenario) <= 1
 
 
+@pytest.mark.parametrize("cause", ["random order", "adapter without a slot"])
+def test_loaded_request_makes_no_step_match_a_long_queue(run: Run, cause: str) -> None:
+    """SGLang may get to a loaded request last, or skip it."""
+
+    def scenario(server: Server) -> int:
+        engine = server.engine
+        prompts = [text(seed, 1) for seed in range(100)]
+        if cause == "random order":
+            random.seed(1)
+            engine.prefill(*prompts)
+            engine.flush()
+            for prompt in prompts:
+                engine.submit(prompt, reply=3)
+        else:
+            engine.limit_adapters(2)
+            engine.prefill(text("hit", 2), lora_id="a")
+            engine.flush()
+            server.hold_loads()
+            engine.submit(text("hit", 2), lora_id="a")
+            engine.submit(text("running", 1), lora_id="b", reply=100)
+            server.steps(3)
+            engine.limit_adapters(1)
+            for prompt in prompts:
+                engine.submit(prompt, lora_id="b", reply=100)
+            server._may_load.set()
+
+        matches: list[int] = []
+        match = engine.cache.match_prefix
+
+        def count_match(params: Any) -> Any:
+            matches[-1] += 1
+            return match(params)
+
+        engine.cache.match_prefix = count_match
+        for _ in range(20):
+            matches.append(0)
+            engine.step()
+        return max(matches)
+
+    assert run(scenario, "dense", "--schedule-policy random" if cause == "random order" else "") <= 20
+
+
 def test_step_calls_as_many_functions_behind_a_long_queue(run: Run) -> None:
     def scenario(server: Server) -> list[int]:
         server.store(text("hit", 2))
