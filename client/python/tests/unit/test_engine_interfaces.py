@@ -42,7 +42,7 @@ ADAPTERS = {
     "LMCache connector": (["vllm_lmcache"], [compat.LMCACHE_CONNECTOR, compat.LMCACHE, requirements.IDENTITY]),
     "LMCache": (["lmcache"], [compat.LMCACHE]),
     "SGLang linker": (["sglang.linker", "sglang.inert"], [compat.SGLANG, compat.SGLANG_LINKER]),
-    "SGLang storage": (["sglang.storage"], [compat.SGLANG, compat.SGLANG_STORAGE]),
+    "SGLang storage": (["sglang.storage", "sglang.inert_storage"], [compat.SGLANG, compat.SGLANG_STORAGE]),
 }
 # Names in shared modules that only another adapter uses.
 ONLY_TIER = {
@@ -76,7 +76,8 @@ UNUSED = {
 OTHER_LIBRARIES = {"torch", "distributed", "np", "blake3", "psutil", "msgspec", "yaml", "prometheus_client"}
 NOT_CHECKED = {
     *(name for kind in (dict, list, set, str, bytes, np.ndarray) for name in dir(kind)),
-    *("__name__", "__version__", "__path__", "name", "value"),  # of classes, packages and enums
+    *("__name__", "__module__", "__dict__", "fget"),  # of classes, modules and properties
+    *("__version__", "__path__", "name", "value"),  # of packages and enums
     "default_factory",  # msgspec's
     # PyTorch's tensors, devices, process groups and stores.
     *("as_strided", "clone", "contiguous", "copy_", "data_ptr", "device", "element_size", "index_copy_", "int"),

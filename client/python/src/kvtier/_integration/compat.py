@@ -231,6 +231,7 @@ SGLANG_STORAGE: Requirements = {
         "kv_hit_pages",
         "extra_pool_hit_pages",
         "restorable_prefix_pages",
+        "empty",
     ),
     "sglang.srt.mem_cache.pool_host.base:HostKVCache": (
         *("clear", "stores_page_envelope", "storage_format_tag", "layout", "dtype", "page_size", "size_per_token"),

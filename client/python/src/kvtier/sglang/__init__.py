@@ -3,7 +3,7 @@
 import importlib
 from typing import Any
 
-_MODULES = {"KvtierLinker": "inert", "KvtierHiCache": "storage"}
+_MODULES = {"KvtierLinker": "inert", "KvtierHiCache": "inert_storage"}
 
 
 def __getattr__(name: str) -> Any:

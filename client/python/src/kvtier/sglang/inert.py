@@ -6,14 +6,15 @@ without the cache must not get the real linker. This module relies on as little 
 
 from __future__ import annotations
 
-import importlib
 from typing import Any
 
-from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
-
 from kvtier._integration.settings import Options
-from kvtier.errors import InvalidError
-from kvtier.sglang.release import Release, UncacheableError
+from kvtier.sglang.release import Release, complete_interface, find_moved_class
+
+try:
+    from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
+except ImportError:
+    UnifiedCacheLinker = find_moved_class("UnifiedCacheLinker")
 
 
 class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
@@ -27,19 +28,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     def __new__(cls, *args: Any, **options: Any) -> Any:
         """Raises IncompatibleError if the engine cannot have the cache although the settings require it."""
         release = Release.parse(Options(options.get("extra_config") or {}, "linker_extra_config"))
-        try:
-            release.check_version()
-            return importlib.import_module("kvtier.sglang.linker").create(*args, **options)
-        except UncacheableError as e:
-            reason = str(e)
-        except ImportError as e:  # even a build that calls itself the tested release may lack a module
-            reason = release.describe_misfit(e)
-        except Exception as e:
-            if release.is_tested() or isinstance(e, InvalidError):
-                raise
-            reason = release.describe_misfit(e)
-        release.disable_cache(reason)
-        return super().__new__(cls)
+        return release.create_adapter("kvtier.sglang.linker", args, options) or super().__new__(cls)
 
     def __init__(self, *_: Any, **__: Any) -> None:
         self.pools: dict[Any, Any] = {}  # SGLang transfers only the pools named here
@@ -60,7 +49,4 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         return 0
 
 
-# The remaining abstract methods, including any that a later release adds, do nothing. None declines a load or a save.
-for _method in KvtierLinker.__abstractmethods__:
-    setattr(KvtierLinker, _method, lambda *_, **__: None)
-KvtierLinker.__abstractmethods__ = frozenset()
+complete_interface(KvtierLinker)

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+import importlib
+import inspect
+import re
+import sys
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,9 +16,11 @@ import sglang
 from kvtier._integration import releases
 from kvtier._integration.compat import SGLANG, Requirements, check_engine, merge, run_without_cache
 from kvtier._integration.settings import Options
-from kvtier.errors import IncompatibleError
+from kvtier.errors import IncompatibleError, InvalidError
 
 TESTED_RELEASE = releases.format_version(releases.SGLANG.newest)
+
+_EMPTY_RESULTS: dict[str, Callable[[], Any]] = {"bool": bool, "int": int, "float": float, "list": list, "dict": dict}
 
 
 class UncacheableError(IncompatibleError):
@@ -44,7 +50,37 @@ class Release:
         """Return the release's part of a namespace. An untested one shares pages with no other version."""
         return TESTED_RELEASE if cls.is_tested() else f"untested-{sglang.__version__}"
 
-    def check_version(self) -> None:
+    def create_adapter(
+        self, module: str, args: Sequence[Any], options: dict[str, Any], refusal: type[Exception] = InvalidError
+    ) -> Any:
+        """Return the result of `create` in an adapter's module, or None if the engine must run without the cache.
+
+        Args:
+            module: It is imported only if the release is tested, or if the settings allow an untested one.
+            args: SGLang's positional arguments.
+            options: SGLang's keyword arguments.
+            refusal: Like InvalidError, it stops the engine on any release.
+
+        Raises:
+            IncompatibleError: The engine cannot have the cache, although the settings require it.
+        """
+        try:
+            self._check_version()
+            return importlib.import_module(module).create(*args, **options)
+        except UncacheableError as e:
+            reason = str(e)
+        except Exception as e:
+            # Even a build that calls itself the tested release may lack a module.
+            is_misfit = isinstance(e, ImportError) or not self.is_tested()
+            if not is_misfit or isinstance(e, (InvalidError, refusal)):
+                raise
+            reason = f"the adapter does not fit SGLang {sglang.__version__} ({e}): use {releases.SGLANG}"
+
+        run_without_cache(reason, self.fatal)
+        disabled_gauge().set(1)
+        return None
+
+    def _check_version(self) -> None:
         """Raise UncacheableError if the release is untested, unless the settings allow that."""
         if not self.is_tested() and not self.allow_untested:
             raise UncacheableError(
@@ -52,15 +88,38 @@ class Release:
                 'upgrade kvtier, or set "allow_untested_version": true'
             )
 
-    @staticmethod
-    def describe_misfit(error: Exception) -> str:
-        """Explain that an adapter has failed to start, because SGLang has changed."""
-        return f"the adapter does not fit SGLang {sglang.__version__} ({error}): use {releases.SGLANG}"
 
-    def disable_cache(self, reason: str) -> None:
-        """Report that the engine runs without the cache. Raises IncompatibleError if the settings require it."""
-        run_without_cache(reason, self.fatal)
-        disabled_gauge().set(1)
+def find_moved_class(name: str) -> Any:
+    """Return a class from whichever module SGLang has imported it into. Raises ImportError if there is none."""
+    for path, module in list(sys.modules.items()):
+        if path.startswith("sglang.") and name in getattr(module, "__dict__", ()):
+            return vars(module)[name]
+    raise ImportError(f"SGLang {sglang.__version__} has no {name}: start it without kvtier, or use {releases.SGLANG}")
+
+
+def complete_interface(inert: type[Any]) -> None:
+    """Give a class whatever its base class requires and it lacks, including anything that a later release adds.
+
+    Attributes are None. Methods accept any arguments, and return an empty value of their declared type.
+    """
+    for name in inspect.get_annotations(inert.__mro__[1]):
+        if not hasattr(inert, name):
+            setattr(inert, name, None)
+
+    for name in inert.__abstractmethods__:
+        member = getattr(inert, name)
+        is_property = isinstance(member, property)
+        stub = _stub_for(member.fget if is_property else member)
+        setattr(inert, name, property(stub) if is_property else staticmethod(stub))
+    inert.__abstractmethods__ = frozenset()
+
+
+def _stub_for(function: Any) -> Callable[..., Any]:
+    declared = inspect.get_annotations(function).get("return")
+    text = declared if isinstance(declared, str) else getattr(declared, "__name__", "")
+    kind = "" if text.endswith("None") else re.split(r"\W", text)[0].lower()
+    empty = _EMPTY_RESULTS.get(kind, lambda: None)
+    return lambda *_, **__: empty()
 
 
 def check_interface(adapter: type, requirements: Requirements, mismatches: Sequence[str] = ()) -> None:

@@ -44,7 +44,7 @@ from kvtier.sglang.pool import (
     restorable_lengths,
 )
 from kvtier.sglang.purges import PageFence
-from kvtier.sglang.release import Release, UncacheableError, check_interface
+from kvtier.sglang.release import Release, check_interface
 from kvtier.sglang.sharing import check_storage
 from kvtier.types import Mode, Namespace, Tier, unpack_hashes
 
@@ -75,6 +75,12 @@ def _leads_later_context_rank(config: Any) -> bool:
     return bool(config.attn_cp_rank > 0 and not config.is_storage_writer and get_parallel().attn_tp_rank == 0)
 
 
+def create(*args: Any, **options: Any) -> KvtierHiCache:
+    """Return a backend, given SGLang's arguments. Raises UncacheableError if SGLang's interface differs."""
+    check_interface(KvtierHiCache, SGLANG_STORAGE)
+    return KvtierHiCache(*args, **options)
+
+
 class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     """Implements HiCacheStorage. SGLang creates one per rank, then registers its host pools."""
 
@@ -84,20 +90,12 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         ours = {k: v for k, v in extra.items() if k not in _SGLANG_KEYS and not k.startswith(_SGLANG_KEY_PREFIXES)}
         options = Options(ours, "the extra config")
         settings = CommonSettings.parse(options)
-        release = Release.parse(options)
+        Release.parse(options)  # `inert_storage` has applied these settings
         revision = options.text("revision")
         engine_url = options.engine_url()
         options.reject_unknown()
 
         self._pools: dict[str, HostPool] = {}
-        self._enabled = False
-        try:
-            release.check_version()
-            check_interface(type(self), SGLANG_STORAGE)
-        except UncacheableError as e:
-            release.disable_cache(str(e))
-            return
-        self._enabled = True
         if not storage_config.model_name:
             raise InvalidError(
                 "a model name is required to keep the pages of different models apart: set --served-model-name"
@@ -130,16 +128,15 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Register the primary host pool. Raises IncompatibleError for an unknown layout."""
         super().register_mem_pool_host(mem_pool_host)
-        if self._enabled:
-            self._pools[KV] = HostPool(mem_pool_host, KV, self._config, self._engine, self._zero_copy)
-            track_flushes(mem_pool_host)
-            check_page_size(self._pools[KV].page_tokens)
+        self._pools[KV] = HostPool(mem_pool_host, KV, self._config, self._engine, self._zero_copy)
+        track_flushes(mem_pool_host)
+        check_page_size(self._pools[KV].page_tokens)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         """Register an auxiliary pool of a hybrid or draft model."""
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
         name = str(host_pool_name)
-        if self._enabled and name != KV:
+        if name != KV:
             self._pools[name] = HostPool(host_pool, name, self._config, self._engine, by_pointer=True)
 
     def _pool(self, name: str = KV) -> HostPool:
@@ -165,9 +162,9 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         return name == KV and self._is_first_rank
 
     def _errors_as_miss(self, operation: str, action: Callable[[], T], fallback: T) -> T:
-        """Run action, returning fallback on any error, or if the engine runs without the cache."""
+        """Run action, returning fallback on any error."""
         try:
-            return action() if self._enabled else fallback
+            return action()
         except Exception as e:  # an exception would stop all later prefetches and backups
             log_failure(operation, e)
         return fallback
@@ -351,10 +348,8 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     def clear(self) -> None:
         """Change this engine's hash salt, so that stored pages no longer match. Other engines still find them."""
         clear()
-        if self._enabled:
-            self._client.declare_private_hashes("its storage backend was cleared: restart the engine")
+        self._client.declare_private_hashes("its storage backend was cleared: restart the engine")
 
     def close(self) -> None:
-        if self._enabled:
-            self._purges.close()
-            self._client.close()
+        self._purges.close()
+        self._client.close()

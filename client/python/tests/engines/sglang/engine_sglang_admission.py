@@ -5,6 +5,7 @@ from __future__ import annotations
 import sglang_engine  # isort: split
 
 import abc
+import builtins
 import cProfile
 import functools
 import random
@@ -22,6 +23,7 @@ from launcher import BINARY, Node
 from sglang.srt.managers.io_struct import AbortReq, ContinueGenerationReqInput, PauseGenerationReqInput
 from sglang.srt.managers.req import Req
 from sglang.srt.managers.scheduler_components import prefill_admission
+from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.unified_cache import unified_cache_linker
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang_engine import PAGE_BYTES, PAGE_TOKENS, in_parent, metrics, on_ranks
@@ -967,6 +969,43 @@ def add_abstract_method() -> None:
     abc.update_abstractmethods(unified_cache_linker.UnifiedCacheLinker)
 
 
+def add_counters() -> None:
+    """SGLang computes with the results of a new method and a new property, and reads a new attribute."""
+    base, wrapper = unified_cache_linker.UnifiedCacheLinker, unified_cache_linker.UnifiedCacheLinkerWrapper
+    poll = wrapper.check_prefetch_events
+
+    def count(self: Any) -> int:
+        raise NotImplementedError
+
+    def poll_more(self: Any) -> None:
+        linker = self.cache_linker
+        assert linker.num_completed_loads() + linker.pending_bytes == 0
+        assert linker.load_events is None
+        poll(self)
+
+    base.num_completed_loads = abc.abstractmethod(count)
+    base.pending_bytes = property(count)
+    base.__annotations__["load_events"] = object
+    abc.update_abstractmethods(base)
+    wrapper.check_prefetch_events = poll_more
+
+
+def move_base_class() -> None:
+    """SGLang's own modules find the class, but the module in which it was defined is gone for others."""
+    import_module = builtins.__import__
+
+    def import_elsewhere(name: str, importer: Any = None, *args: Any, **options: Any) -> Any:
+        if name == unified_cache_linker.__name__ and (importer or {}).get("__name__", "").startswith("kvtier"):
+            raise ModuleNotFoundError(name)
+        return import_module(name, importer, *args, **options)
+
+    builtins.__import__ = import_elsewhere
+
+
+def remove_imported_name() -> None:
+    sys.modules["kvtier.sglang.admission"] = None  # its import fails, as it would without one of SGLang's names
+
+
 def add_argument() -> None:
     def offload_node(wrapper: Any, node_id: int, transfers: list[Any]) -> None:
         assert not wrapper.cache_linker.offload(transfers, session_id=None, priority=0)
@@ -982,6 +1021,9 @@ def add_argument() -> None:
         ("1.0.2", False, sglang_engine.nothing),
         ("1.0.1.post1", False, add_abstract_method),
         ("1.1.0", False, add_argument),
+        ("1.1.0", False, add_counters),
+        ("1.1.0", False, move_base_class),
+        ("1.1.0", True, remove_imported_name),
         ("1.1.0", True, add_abstract_method),
         ("1.1.0", True, add_argument),
         ("1.0.1", False, add_argument),
@@ -1001,4 +1043,23 @@ def test_untested_release_serves_without_the_cache(
         return computed, prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_disabled")
 
     assert sglang_engine.forked(scenario) == ([len(text(1, 4)), 2, len(text(1, 4))], 1)
+    assert not metrics(node, "kvtier_cache_written_bytes_total")
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_untested_release_serves_without_the_storage_backend(node: Node, is_allowed: bool) -> None:
+    def scenario() -> tuple[list[int], float | None]:
+        sglang.__version__ = "1.1.0"
+        hicache_storage.HiCacheStorage.drain = abc.abstractmethod(lambda self: None)
+        abc.update_abstractmethods(hicache_storage.HiCacheStorage)
+        extra = {"allow_untested_version": is_allowed}
+        engine = sglang_engine.start(BINARY, node, "window", DEVICE_PAGES, "storage", extra=extra)
+        assert engine.cache.cache_controller.storage_backend.batch_exists(["key"], None, priority=0) == 0
+
+        computed = [engine.prefill(text(1, 4))]
+        engine.flush()
+        computed.append(engine.prefill(text(1, 4)))
+        return computed, prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_disabled")
+
+    assert sglang_engine.forked(scenario) == ([len(text(1, 4))] * 2, 1)
     assert not metrics(node, "kvtier_cache_written_bytes_total")
