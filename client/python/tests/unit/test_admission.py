@@ -43,10 +43,15 @@ def test_loads_are_due_in_the_order_of_their_ranks(seed: int) -> None:
     assert ranks == sorted(ranks)
 
 
-def test_ranks_move_a_load_by_at_most_a_minute() -> None:
+def test_ranks_advance_a_load_by_at_most_a_minute() -> None:
     assert new_load_key(1000, 5, 0, [(1, LoadKey(1, 0))]).due == 940
-    assert new_load_key(1000, 5, 1, [(0, LoadKey(1, 2000))]).due == 1060
     assert new_load_key(1000, 5, 1, [(1, LoadKey(1, 0)), (1, LoadKey(2, 2000))]).due == 1005
+
+
+@pytest.mark.parametrize(("waited", "urgent_prefill"), [(300, 5), (1, 100)], ids=["long queue", "long urgent hit"])
+def test_earlier_request_does_not_overtake_a_more_urgent_load(waited: float, urgent_prefill: float) -> None:
+    urgent = new_load_key(1000, urgent_prefill, 0)
+    assert urgent.due < new_load_key(1000 - waited, 5, 1, [(0, urgent)]).due < urgent.due + 1
 
 
 def test_short_hits_overtake_a_long_one_for_a_limited_time() -> None:

@@ -21,7 +21,8 @@ _MAX_COUNTED_LOADS = 4  # with more, the GPUs would idle while the disks are ove
 _MAX_COUNTED_REPLIES = 3  # each adds the whole prefill time; the bound keeps the queue of a slow disk short
 _EQUAL_COST_TOKENS = 50_000  # the context at which attention doubles a token's cost, as in Llama-70B
 
-# A load is due within this many seconds of its arrival, so shorter and more urgent hits overtake it only for a while.
+# A load is due within this many seconds of its arrival, or else just after a more urgent load that has already begun.
+# So shorter and more urgent hits overtake it only for a while.
 _MAX_DUE_OFFSET = 60.0
 _RANK_GAP = 0.001  # seconds between the due times of two loads that their ranks have ordered
 
@@ -61,7 +62,7 @@ def new_load_key(
     """Return a key for all reads of a hit. It is due after the more urgent loads and before the less urgent ones.
 
     Args:
-        arrival: The request's arrival, in Unix seconds. The key is due within a minute of it, whatever the ranks.
+        arrival: The request's arrival, in Unix seconds. The key is never due over a minute earlier.
         own_prefill: The time to compute the hit.
         rank: The request's rank.
         open_loads: The rank and the key of each of the engine's loads that has not ended.
@@ -76,9 +77,8 @@ def new_load_key(
     # The two can be out of order if the less urgent load is over a minute older. The more urgent one then decides.
     gap = first_less_urgent - last_more_urgent
     margin = min(_RANK_GAP, gap / 2) if gap > 0 else _RANK_GAP
-    due = min(arrival + own_prefill, first_less_urgent - margin)
-    due = max(due, last_more_urgent + margin)
-    due = min(max(due, arrival - _MAX_DUE_OFFSET), arrival + _MAX_DUE_OFFSET)
+    due = min(arrival + min(own_prefill, _MAX_DUE_OFFSET), first_less_urgent - margin)
+    due = max(due, last_more_urgent + margin, arrival - _MAX_DUE_OFFSET)
 
     # Engines seed the module `random`, so it would give all replicas the same IDs.
     return LoadKey(secrets.randbits(64) or 1, due)
