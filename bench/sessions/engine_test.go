@@ -174,6 +174,7 @@ func (e *engine) updateSession(name string, hashes []paging.BlockHash, saved <-c
 			return err
 		}
 		open.Pin = opened.GetSession().GetPinned()
+		open.PinnedUntil = opened.GetSession().GetPinnedUntil()
 		if _, err := local.Open(ctx, open); err != nil {
 			return err
 		}

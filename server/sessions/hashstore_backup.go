@@ -293,7 +293,7 @@ func (h *hashStore) takeOver(
 	// The takeover has committed. Publish the new owner without waiting for the replica.
 	h.takenOver.Add(1)
 	h.lostBlocks.Add(int64(lost))
-	latest = dirstate.NextOwner(rec, h.cfg.Self)
+	latest = dirstate.NextOwner(rec, h.cfg.Self, h.directory().NowMillis())
 	latest.Chain = encodeChainEnd(newEnd)
 	h.records.setProvisional(latest)
 	h.log.Info("took over session from a failed owner",

@@ -58,6 +58,64 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 	}
 }
 
+// Only an operator's migration pins a session for good. The pin of a drain or a rebalance ends by itself, even if
+// an operator had pinned the session before, and even if the session is recreated with another history.
+func TestPinOfAPlanEnds(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		first, second := tc.Nodes[0], tc.Nodes[1]
+		byOperator := func(r *kvtierv1.MigrateSessionRequest) { r.Requester = "maria" }
+		migrateByOperator := func(session string, from, to *testNode) {
+			from.mustOpen(session, nil)
+			if _, _, err := from.migrate(session, to, byOperator); err != nil {
+				t.Fatal(err)
+			}
+			tc.awaitOwner(session, to)
+		}
+		migrateByOperator("migrated", first, second)
+		migrateByOperator("migrated-then-planned", second, first)
+
+		planned := []string{"planned", "migrated-then-planned", "edited"}
+		for _, session := range planned {
+			first.mustOpen(session, nil)
+			if err := first.svc.StartMigration(t.Context(), "t/"+session, second.ID, 0, time.Minute); err != nil {
+				t.Fatal(err)
+			}
+			tc.awaitOwner(session, second)
+		}
+
+		// Recreate one session as an engine does after an edit.
+		old := second.mustOpen("edited", nil).GetSession()
+		_, err := second.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "edited", Tenant: "t"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		second.mustOpen("edited", func(r *kvtierv1.OpenSessionRequest) {
+			r.Pin, r.PinnedUntil = old.GetPinned(), old.GetPinnedUntil()
+		})
+
+		time.Sleep(4 * time.Minute)
+		for _, session := range planned {
+			if _, err := first.open(session, migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
+				t.Errorf("a late request for %s: got %v, want ErrMoved", session, err)
+			}
+		}
+
+		time.Sleep(2 * time.Minute)
+		for _, session := range planned {
+			if info := second.mustOpen(session, nil).GetSession(); info.GetPinned() || info.GetPinnedUntil() != nil {
+				t.Errorf("got session %v, want it unpinned", info)
+			}
+			if _, err := first.open(session, migrateOnOpen); err != nil {
+				t.Errorf("%s does not follow a request after six minutes: %v", session, err)
+			}
+		}
+		if _, err := first.open("migrated", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
+			t.Errorf("a request for the session that an operator migrated: got %v, want ErrMoved", err)
+		}
+	})
+}
+
 // The owner copies blocks that an engine saved elsewhere, without waiting for a fetch.
 func TestOwnerPullsBlocksAppendedFromAnotherNode(t *testing.T) {
 	t.Parallel()

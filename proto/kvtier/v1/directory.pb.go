@@ -2117,9 +2117,11 @@ type OpenSession struct {
 	// The tenant's session limit. 0: unlimited.
 	MaxSessions uint32 `protobuf:"varint,5,opt,name=max_sessions,json=maxSessions,proto3" json:"max_sessions,omitempty"`
 	// Pin the new session to its owner.
-	Pin           bool `protobuf:"varint,6,opt,name=pin,proto3" json:"pin,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Pin bool `protobuf:"varint,6,opt,name=pin,proto3" json:"pin,omitempty"`
+	// When that pin ends, in Unix milliseconds. 0: never.
+	PinnedUntilUnixMs int64 `protobuf:"varint,7,opt,name=pinned_until_unix_ms,json=pinnedUntilUnixMs,proto3" json:"pinned_until_unix_ms,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *OpenSession) Reset() {
@@ -2178,6 +2180,13 @@ func (x *OpenSession) GetPin() bool {
 		return x.Pin
 	}
 	return false
+}
+
+func (x *OpenSession) GetPinnedUntilUnixMs() int64 {
+	if x != nil {
+		return x.PinnedUntilUnixMs
+	}
+	return 0
 }
 
 // SessionChain is a fixed-size summary of a session's blocks.
@@ -2452,7 +2461,7 @@ type PrepareMigration struct {
 	Tier Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// Remaining timeout in milliseconds. 0: unspecified.
 	TimeoutMs uint64 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	// Pin the session to the target once that node owns it.
+	// Pin the session to the target once that node owns it. Without a requester, the pin is temporary.
 	Pin           bool `protobuf:"varint,7,opt,name=pin,proto3" json:"pin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2891,7 +2900,7 @@ type SessionRecord struct {
 	MigrationTier Tier `protobuf:"varint,18,opt,name=migration_tier,json=migrationTier,proto3,enum=kvtier.v1.Tier" json:"migration_tier,omitempty"`
 	// Current migration's deadline, in Unix milliseconds. 0: unspecified.
 	MigrationDeadlineUnixMs int64 `protobuf:"varint,19,opt,name=migration_deadline_unix_ms,json=migrationDeadlineUnixMs,proto3" json:"migration_deadline_unix_ms,omitempty"`
-	// The session was placed on its owner deliberately. See SessionInfo.pinned.
+	// The session was placed on its owner deliberately. It stays set after pinned_until_unix_ms.
 	Pinned bool `protobuf:"varint,20,opt,name=pinned,proto3" json:"pinned,omitempty"`
 	// The current migration pins the session to its target.
 	MigrationPins bool `protobuf:"varint,21,opt,name=migration_pins,json=migrationPins,proto3" json:"migration_pins,omitempty"`
@@ -2900,8 +2909,10 @@ type SessionRecord struct {
 	FirstEpoch uint64 `protobuf:"varint,22,opt,name=first_epoch,json=firstEpoch,proto3" json:"first_epoch,omitempty"`
 	// When its namespace last changed, in Unix milliseconds. 0: never.
 	NamespaceChangedUnixMs int64 `protobuf:"varint,23,opt,name=namespace_changed_unix_ms,json=namespaceChangedUnixMs,proto3" json:"namespace_changed_unix_ms,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// When its pin ends, in Unix milliseconds. 0: never, or it is not pinned.
+	PinnedUntilUnixMs int64 `protobuf:"varint,24,opt,name=pinned_until_unix_ms,json=pinnedUntilUnixMs,proto3" json:"pinned_until_unix_ms,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *SessionRecord) Reset() {
@@ -3084,6 +3095,13 @@ func (x *SessionRecord) GetFirstEpoch() uint64 {
 func (x *SessionRecord) GetNamespaceChangedUnixMs() int64 {
 	if x != nil {
 		return x.NamespaceChangedUnixMs
+	}
+	return 0
+}
+
+func (x *SessionRecord) GetPinnedUntilUnixMs() int64 {
+	if x != nil {
+		return x.PinnedUntilUnixMs
 	}
 	return 0
 }
@@ -5276,12 +5294,13 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x05abort\x18\v \x01(\v2\x19.kvtier.v1.AbortMigrationH\x00R\x05abort\x122\n" +
 	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOver\x12G\n" +
 	"\x10change_namespace\x18\r \x01(\v2\x1a.kvtier.v1.ChangeNamespaceH\x00R\x0fchangeNamespaceB\b\n" +
-	"\x06change\"\x9d\x01\n" +
+	"\x06change\"\xce\x01\n" +
 	"\vOpenSession\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x126\n" +
 	"\tretention\x18\x02 \x01(\v2\x18.kvtier.v1.RetainSessionR\tretention\x12!\n" +
 	"\fmax_sessions\x18\x05 \x01(\rR\vmaxSessions\x12\x10\n" +
-	"\x03pin\x18\x06 \x01(\bR\x03pin\"\x87\x01\n" +
+	"\x03pin\x18\x06 \x01(\bR\x03pin\x12/\n" +
+	"\x14pinned_until_unix_ms\x18\a \x01(\x03R\x11pinnedUntilUnixMs\"\x87\x01\n" +
 	"\fSessionChain\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12\x16\n" +
 	"\x06tokens\x18\x02 \x01(\x04R\x06tokens\x12\x10\n" +
@@ -5323,7 +5342,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x0eExpireSessions\x12\x1a\n" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12 \n" +
 	"\fused_unix_ms\x18\x02 \x03(\x03R\n" +
-	"usedUnixMs\"\xde\x06\n" +
+	"usedUnixMs\"\x8f\a\n" +
 	"\rSessionRecord\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x14\n" +
@@ -5351,7 +5370,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x0emigration_pins\x18\x15 \x01(\bR\rmigrationPins\x12\x1f\n" +
 	"\vfirst_epoch\x18\x16 \x01(\x04R\n" +
 	"firstEpoch\x129\n" +
-	"\x19namespace_changed_unix_ms\x18\x17 \x01(\x03R\x16namespaceChangedUnixMs\"\xba\x01\n" +
+	"\x19namespace_changed_unix_ms\x18\x17 \x01(\x03R\x16namespaceChangedUnixMs\x12/\n" +
+	"\x14pinned_until_unix_ms\x18\x18 \x01(\x03R\x11pinnedUntilUnixMs\"\xba\x01\n" +
 	"\vPlanOptions\x121\n" +
 	"\x15node_bytes_per_second\x18\x01 \x01(\x04R\x12nodeBytesPerSecond\x123\n" +
 	"\x16total_bytes_per_second\x18\x02 \x01(\x04R\x13totalBytesPerSecond\x12\x1f\n" +

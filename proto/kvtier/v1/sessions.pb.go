@@ -131,7 +131,10 @@ type SessionInfo struct {
 	Migration *MigrationProgress `protobuf:"bytes,23,opt,name=migration,proto3" json:"migration,omitempty"`
 	// MigrateSession, a drain or a rebalance placed the session on its owner. ELSEWHERE_MIGRATE does
 	// not move the session while that node is up and in service.
-	Pinned        bool `protobuf:"varint,24,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	Pinned bool `protobuf:"varint,24,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	// When the pin of a drain or a rebalance ends, by the directory's clock. Absent: the session is
+	// not pinned, or MigrateSession has pinned it for good.
+	PinnedUntil   *timestamppb.Timestamp `protobuf:"bytes,25,opt,name=pinned_until,json=pinnedUntil,proto3" json:"pinned_until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -327,6 +330,13 @@ func (x *SessionInfo) GetPinned() bool {
 	return false
 }
 
+func (x *SessionInfo) GetPinnedUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.PinnedUntil
+	}
+	return nil
+}
+
 // TierUsage is an amount of data in one tier.
 type TierUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -412,7 +422,9 @@ type OpenSessionRequest struct {
 	Requester string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
 	// If this call creates the session, pin it to this node. An engine that recreates a pinned
 	// session with another history sets it.
-	Pin           bool `protobuf:"varint,9,opt,name=pin,proto3" json:"pin,omitempty"`
+	Pin bool `protobuf:"varint,9,opt,name=pin,proto3" json:"pin,omitempty"`
+	// When that pin ends: the pinned_until of the session that this one replaces. Absent: never.
+	PinnedUntil   *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=pinned_until,json=pinnedUntil,proto3" json:"pinned_until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -501,6 +513,13 @@ func (x *OpenSessionRequest) GetPin() bool {
 		return x.Pin
 	}
 	return false
+}
+
+func (x *OpenSessionRequest) GetPinnedUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.PinnedUntil
+	}
+	return nil
 }
 
 // OpenSessionResponse is the response of OpenSession.
@@ -1811,7 +1830,7 @@ var File_kvtier_v1_sessions_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
-	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x9c\x06\n" +
+	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\xdb\x06\n" +
 	"\vSessionInfo\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -1842,11 +1861,12 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"ownerUsage\x12#\n" +
 	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x12:\n" +
 	"\tmigration\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\x12\x16\n" +
-	"\x06pinned\x18\x18 \x01(\bR\x06pinned\"^\n" +
+	"\x06pinned\x18\x18 \x01(\bR\x06pinned\x12=\n" +
+	"\fpinned_until\x18\x19 \x01(\v2\x1a.google.protobuf.TimestampR\vpinnedUntil\"^\n" +
 	"\tTierUsage\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\x9d\x02\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xdc\x02\n" +
 	"\x12OpenSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -1855,7 +1875,9 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\fblock_hashes\x18\x05 \x01(\fR\vblockHashes\x122\n" +
 	"\telsewhere\x18\x06 \x01(\x0e2\x14.kvtier.v1.ElsewhereR\telsewhere\x12\x1c\n" +
 	"\trequester\x18\b \x01(\tR\trequester\x12\x10\n" +
-	"\x03pin\x18\t \x01(\bR\x03pin\"\x87\x01\n" +
+	"\x03pin\x18\t \x01(\bR\x03pin\x12=\n" +
+	"\fpinned_until\x18\n" +
+	" \x01(\v2\x1a.google.protobuf.TimestampR\vpinnedUntil\"\x87\x01\n" +
 	"\x13OpenSessionResponse\x120\n" +
 	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12\x1d\n" +
 	"\n" +
@@ -2022,43 +2044,45 @@ var file_kvtier_v1_sessions_proto_depIdxs = []int32{
 	22, // 3: kvtier.v1.SessionInfo.opened:type_name -> google.protobuf.Timestamp
 	2,  // 4: kvtier.v1.SessionInfo.owner_usage:type_name -> kvtier.v1.TierUsage
 	17, // 5: kvtier.v1.SessionInfo.migration:type_name -> kvtier.v1.MigrationProgress
-	23, // 6: kvtier.v1.TierUsage.tier:type_name -> kvtier.v1.Tier
-	21, // 7: kvtier.v1.OpenSessionRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 8: kvtier.v1.OpenSessionRequest.elsewhere:type_name -> kvtier.v1.Elsewhere
-	1,  // 9: kvtier.v1.OpenSessionResponse.session:type_name -> kvtier.v1.SessionInfo
-	1,  // 10: kvtier.v1.GetSessionResponse.session:type_name -> kvtier.v1.SessionInfo
-	9,  // 11: kvtier.v1.GetSessionResponse.ranges:type_name -> kvtier.v1.BlockRange
-	20, // 12: kvtier.v1.ListSessionsRequest.state:type_name -> kvtier.v1.SessionState
-	21, // 13: kvtier.v1.ListSessionsRequest.idle:type_name -> google.protobuf.Duration
-	1,  // 14: kvtier.v1.ListSessionsResponse.sessions:type_name -> kvtier.v1.SessionInfo
-	21, // 15: kvtier.v1.MigrateSessionRequest.deadline:type_name -> google.protobuf.Duration
-	23, // 16: kvtier.v1.MigrateSessionRequest.tier:type_name -> kvtier.v1.Tier
-	16, // 17: kvtier.v1.MigrateSessionResponse.plan:type_name -> kvtier.v1.MigrationPlan
-	17, // 18: kvtier.v1.MigrateSessionResponse.progress:type_name -> kvtier.v1.MigrationProgress
-	1,  // 19: kvtier.v1.MigrationPlan.session:type_name -> kvtier.v1.SessionInfo
-	21, // 20: kvtier.v1.MigrationPlan.copy_time:type_name -> google.protobuf.Duration
-	21, // 21: kvtier.v1.MigrationPlan.recompute_time:type_name -> google.protobuf.Duration
-	21, // 22: kvtier.v1.MigrationProgress.time_remaining:type_name -> google.protobuf.Duration
-	21, // 23: kvtier.v1.MigrationProgress.pause:type_name -> google.protobuf.Duration
-	3,  // 24: kvtier.v1.SessionsService.OpenSession:input_type -> kvtier.v1.OpenSessionRequest
-	5,  // 25: kvtier.v1.SessionsService.AppendSession:input_type -> kvtier.v1.AppendSessionRequest
-	7,  // 26: kvtier.v1.SessionsService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	10, // 27: kvtier.v1.SessionsService.ListSessions:input_type -> kvtier.v1.ListSessionsRequest
-	12, // 28: kvtier.v1.SessionsService.CloseSession:input_type -> kvtier.v1.CloseSessionRequest
-	14, // 29: kvtier.v1.SessionsService.MigrateSession:input_type -> kvtier.v1.MigrateSessionRequest
-	18, // 30: kvtier.v1.SessionsService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	4,  // 31: kvtier.v1.SessionsService.OpenSession:output_type -> kvtier.v1.OpenSessionResponse
-	6,  // 32: kvtier.v1.SessionsService.AppendSession:output_type -> kvtier.v1.AppendSessionResponse
-	8,  // 33: kvtier.v1.SessionsService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	11, // 34: kvtier.v1.SessionsService.ListSessions:output_type -> kvtier.v1.ListSessionsResponse
-	13, // 35: kvtier.v1.SessionsService.CloseSession:output_type -> kvtier.v1.CloseSessionResponse
-	15, // 36: kvtier.v1.SessionsService.MigrateSession:output_type -> kvtier.v1.MigrateSessionResponse
-	19, // 37: kvtier.v1.SessionsService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	31, // [31:38] is the sub-list for method output_type
-	24, // [24:31] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	22, // 6: kvtier.v1.SessionInfo.pinned_until:type_name -> google.protobuf.Timestamp
+	23, // 7: kvtier.v1.TierUsage.tier:type_name -> kvtier.v1.Tier
+	21, // 8: kvtier.v1.OpenSessionRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 9: kvtier.v1.OpenSessionRequest.elsewhere:type_name -> kvtier.v1.Elsewhere
+	22, // 10: kvtier.v1.OpenSessionRequest.pinned_until:type_name -> google.protobuf.Timestamp
+	1,  // 11: kvtier.v1.OpenSessionResponse.session:type_name -> kvtier.v1.SessionInfo
+	1,  // 12: kvtier.v1.GetSessionResponse.session:type_name -> kvtier.v1.SessionInfo
+	9,  // 13: kvtier.v1.GetSessionResponse.ranges:type_name -> kvtier.v1.BlockRange
+	20, // 14: kvtier.v1.ListSessionsRequest.state:type_name -> kvtier.v1.SessionState
+	21, // 15: kvtier.v1.ListSessionsRequest.idle:type_name -> google.protobuf.Duration
+	1,  // 16: kvtier.v1.ListSessionsResponse.sessions:type_name -> kvtier.v1.SessionInfo
+	21, // 17: kvtier.v1.MigrateSessionRequest.deadline:type_name -> google.protobuf.Duration
+	23, // 18: kvtier.v1.MigrateSessionRequest.tier:type_name -> kvtier.v1.Tier
+	16, // 19: kvtier.v1.MigrateSessionResponse.plan:type_name -> kvtier.v1.MigrationPlan
+	17, // 20: kvtier.v1.MigrateSessionResponse.progress:type_name -> kvtier.v1.MigrationProgress
+	1,  // 21: kvtier.v1.MigrationPlan.session:type_name -> kvtier.v1.SessionInfo
+	21, // 22: kvtier.v1.MigrationPlan.copy_time:type_name -> google.protobuf.Duration
+	21, // 23: kvtier.v1.MigrationPlan.recompute_time:type_name -> google.protobuf.Duration
+	21, // 24: kvtier.v1.MigrationProgress.time_remaining:type_name -> google.protobuf.Duration
+	21, // 25: kvtier.v1.MigrationProgress.pause:type_name -> google.protobuf.Duration
+	3,  // 26: kvtier.v1.SessionsService.OpenSession:input_type -> kvtier.v1.OpenSessionRequest
+	5,  // 27: kvtier.v1.SessionsService.AppendSession:input_type -> kvtier.v1.AppendSessionRequest
+	7,  // 28: kvtier.v1.SessionsService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	10, // 29: kvtier.v1.SessionsService.ListSessions:input_type -> kvtier.v1.ListSessionsRequest
+	12, // 30: kvtier.v1.SessionsService.CloseSession:input_type -> kvtier.v1.CloseSessionRequest
+	14, // 31: kvtier.v1.SessionsService.MigrateSession:input_type -> kvtier.v1.MigrateSessionRequest
+	18, // 32: kvtier.v1.SessionsService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	4,  // 33: kvtier.v1.SessionsService.OpenSession:output_type -> kvtier.v1.OpenSessionResponse
+	6,  // 34: kvtier.v1.SessionsService.AppendSession:output_type -> kvtier.v1.AppendSessionResponse
+	8,  // 35: kvtier.v1.SessionsService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	11, // 36: kvtier.v1.SessionsService.ListSessions:output_type -> kvtier.v1.ListSessionsResponse
+	13, // 37: kvtier.v1.SessionsService.CloseSession:output_type -> kvtier.v1.CloseSessionResponse
+	15, // 38: kvtier.v1.SessionsService.MigrateSession:output_type -> kvtier.v1.MigrateSessionResponse
+	19, // 39: kvtier.v1.SessionsService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	33, // [33:40] is the sub-list for method output_type
+	26, // [26:33] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_sessions_proto_init() }

@@ -73,6 +73,7 @@ class SessionInfo:
     # Whether `migrate_here` leaves it on its owner. Set by `pin=True`, `migrate`, a drain or a rebalance.
     pinned: bool
     namespace: bytes = b""  # id
+    pinned_until: float | None = None  # Unix time at which the pin of a drain or a rebalance ends
 
 
 def _decode_info(message: pb.SessionInfo) -> SessionInfo:
@@ -87,6 +88,7 @@ def _decode_info(message: pb.SessionInfo) -> SessionInfo:
         message.tokens,
         message.pinned,
         message.namespace_id,
+        message.pinned_until.ToMilliseconds() / 1000 if message.HasField("pinned_until") else None,
     )
 
 
@@ -112,6 +114,7 @@ class Session:
         hashes: Sequence[bytes] = (),
         migrate_here: bool = False,
         pin: bool = False,
+        pinned_until: float | None = None,
         source: bytes = b"",
         timeout: float | None = None,
     ) -> None:
@@ -126,6 +129,7 @@ class Session:
             hashes: The engine's copy of the chain, used if a takeover cannot recover it.
             migrate_here: Migrate the session to this node if another node owns it.
             pin: If the session is new, pin it to this node.
+            pinned_until: The Unix time at which that pin ends, or None for never.
             source: ID of the node that stores the appended blocks, if that is not the owner.
             timeout: Seconds to wait. Defaults to call_timeout, or 600 with migrate_here.
 
@@ -145,6 +149,8 @@ class Session:
             pin=pin,
             ttl=to_duration(ttl) if ttl is not None else None,
         )
+        if pinned_until is not None:
+            request.pinned_until.FromMilliseconds(round(pinned_until * 1000))
 
         call_timeout = timeout or (_MIGRATION_TIMEOUT if migrate_here else client.timeouts.call)
         conn = client._connection()

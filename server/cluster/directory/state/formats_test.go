@@ -51,6 +51,7 @@ var frozenCommands = []string{
 	`put_namespace {namespace: $SALTED}`,
 	`session {$S node: "ID of the node z" open {namespace_id: $NS}}`,
 	`session {$S node: $A epoch: $EPOCH change_namespace {namespace_id: $SALTED_NS requester: "engine:e"}}`,
+	`session {session: "t/p" node: "ID of the node z" open {namespace_id: $NS pin: true pinned_until_unix_ms: 9}}`,
 }
 
 // Replicas of two releases apply one log, so the effect of each command is a format too.

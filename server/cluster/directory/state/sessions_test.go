@@ -426,6 +426,45 @@ func TestChangeOfNamespaceIsChecked(t *testing.T) {
 	apply(OK, change(epoch3, f.ns[:]), 61_000)
 }
 
+// No takeover makes the pin of a drain or a rebalance permanent.
+func TestTakeoverKeepsTheEndOfAPin(t *testing.T) {
+	const pinnedUntil = 1 + planPinMillis // the fixture's clock stays at 1
+	for name, test := range map[string]struct {
+		isCommitted bool // the plan's migration from node1 to node2
+		newOwner    byte
+		isPinned    bool
+	}{
+		"by the migration's target":  {newOwner: node2, isPinned: true},
+		"by the owner's replacement": {isCommitted: true, newOwner: node4, isPinned: true},
+		"by another node":            {isCommitted: true, newOwner: node3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newSessionFixture(t)
+			f.mustApply(OK, f.openSession(node1))
+			prepare := prepareCommand(node1, epoch1, migration1, node2)
+			prepare.GetSession().GetPrepare().Pin = true
+			f.mustApply(OK, prepare)
+			if test.isCommitted {
+				f.mustApply(OK, freezeCommand(node1, epoch1, migration1))
+				f.mustApply(OK, commitCommand(node1, epoch1, migration1))
+			}
+			f.s = snapshotAndRestore(t, f.s)
+
+			rec, _ := f.s.Session("s")
+			owner := rec.GetOwner()[0]
+			f.mustApply(OK, setNodeState(owner, kvtierv1.NodeState_NODE_STATE_DOWN))
+			f.s.nodes[ids.NodeID{owner}].Successor = ids.NodeID{node4}
+			takeOver := &kvtierv1.SessionCommand_TakeOver{TakeOver: &kvtierv1.TakeOver{}}
+			f.mustApply(OK, sessionCommand(test.newOwner, rec.GetEpoch(), &kvtierv1.SessionCommand{Change: takeOver}))
+
+			rec, _ = f.s.Session("s")
+			if IsPinned(rec, pinnedUntil-1) != test.isPinned || IsPinned(rec, pinnedUntil) {
+				t.Errorf("got %v; want pinned = %v before %d, and no pin afterwards", rec, test.isPinned, pinnedUntil)
+			}
+		})
+	}
+}
+
 // A record takes at most 400 bytes, plus the migration fields.
 func TestSessionRecordIsSmall(t *testing.T) {
 	record := &Session{

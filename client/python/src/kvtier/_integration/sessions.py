@@ -139,6 +139,7 @@ class _TrackedSession:
     moved: bool = False  # another node owns it: append there instead of migrating it back
     needs_restart: bool = False  # delete and recreate the session before the next append
     needs_pin: bool = False  # the deleted session was pinned, so its replacement must be too
+    pinned_until: float | None = None  # when that pin ends, if a drain or a rebalance has set it
     sent_blocks: int = 0  # leading hashes already appended or queued
     recoveries: int = 0
     last_recovery: float = 0.0
@@ -365,11 +366,13 @@ class SessionTracker:
             hashes=tracked.prompt,
             migrate_here=migrate_here,
             pin=tracked.needs_pin,
+            pinned_until=tracked.pinned_until,
             source=self._client.node,
             timeout=_MIGRATION_TIMEOUT if migrate_here else None,
         )
         tracked.client = client
         tracked.needs_pin = False
+        tracked.pinned_until = None
         tracked.sent_blocks = 0
 
     def _prepare_retry(self, tracked: _TrackedSession, error: KvtierError) -> bool:
@@ -442,13 +445,14 @@ class SessionTracker:
             if tracked.client is not self._client:
                 raise InvalidError("the history has diverged and another node owns the session")
 
-            # Recreating the session must not undo an operator's placement.
+            # Recreating the session must not undo an operator's placement, or make a temporary pin permanent.
             current = session_info(self._client, tracked.params.session)
             if current.owner != tracked.session.info.owner:
                 raise MovedError(f"the session has migrated to node {current.owner_name}")
             if current.namespace != tracked.session.info.namespace:
                 raise MovedError("the session has followed its conversation into another namespace")
             tracked.needs_pin = current.pinned
+            tracked.pinned_until = current.pinned_until
             self._close_handle(tracked)
             close_session(self._client, tracked.params.session)
         tracked.needs_restart = False

@@ -350,16 +350,18 @@ class SessionCommand(_message.Message):
     def __init__(self, session: _Optional[str] = ..., node: _Optional[bytes] = ..., epoch: _Optional[int] = ..., open: _Optional[_Union[OpenSession, _Mapping]] = ..., append: _Optional[_Union[AppendSession, _Mapping]] = ..., close: _Optional[_Union[CloseSession, _Mapping]] = ..., retain: _Optional[_Union[RetainSession, _Mapping]] = ..., prepare: _Optional[_Union[PrepareMigration, _Mapping]] = ..., freeze: _Optional[_Union[FreezeMigration, _Mapping]] = ..., commit: _Optional[_Union[CommitMigration, _Mapping]] = ..., abort: _Optional[_Union[AbortMigration, _Mapping]] = ..., take_over: _Optional[_Union[TakeOver, _Mapping]] = ..., change_namespace: _Optional[_Union[ChangeNamespace, _Mapping]] = ...) -> None: ...
 
 class OpenSession(_message.Message):
-    __slots__ = ("namespace_id", "retention", "max_sessions", "pin")
+    __slots__ = ("namespace_id", "retention", "max_sessions", "pin", "pinned_until_unix_ms")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     MAX_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
+    PINNED_UNTIL_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     retention: RetainSession
     max_sessions: int
     pin: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., max_sessions: _Optional[int] = ..., pin: bool = ...) -> None: ...
+    pinned_until_unix_ms: int
+    def __init__(self, namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., max_sessions: _Optional[int] = ..., pin: bool = ..., pinned_until_unix_ms: _Optional[int] = ...) -> None: ...
 
 class SessionChain(_message.Message):
     __slots__ = ("blocks", "tokens", "tip", "hash", "segment_hash")
@@ -464,7 +466,7 @@ class ExpireSessions(_message.Message):
     def __init__(self, sessions: _Optional[_Iterable[str]] = ..., used_unix_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SessionRecord(_message.Message):
-    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "migration", "target", "backup", "opened_unix_ms", "migrations", "migration_requester", "migration_bytes_per_second", "migration_tier", "migration_deadline_unix_ms", "pinned", "migration_pins", "first_epoch", "namespace_changed_unix_ms")
+    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "migration", "target", "backup", "opened_unix_ms", "migrations", "migration_requester", "migration_bytes_per_second", "migration_tier", "migration_deadline_unix_ms", "pinned", "migration_pins", "first_epoch", "namespace_changed_unix_ms", "pinned_until_unix_ms")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
@@ -487,6 +489,7 @@ class SessionRecord(_message.Message):
     MIGRATION_PINS_FIELD_NUMBER: _ClassVar[int]
     FIRST_EPOCH_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_CHANGED_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
+    PINNED_UNTIL_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     session: str
     namespace_id: bytes
     owner: bytes
@@ -509,7 +512,8 @@ class SessionRecord(_message.Message):
     migration_pins: bool
     first_epoch: int
     namespace_changed_unix_ms: int
-    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ..., pinned: bool = ..., migration_pins: bool = ..., first_epoch: _Optional[int] = ..., namespace_changed_unix_ms: _Optional[int] = ...) -> None: ...
+    pinned_until_unix_ms: int
+    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ..., pinned: bool = ..., migration_pins: bool = ..., first_epoch: _Optional[int] = ..., namespace_changed_unix_ms: _Optional[int] = ..., pinned_until_unix_ms: _Optional[int] = ...) -> None: ...
 
 class PlanOptions(_message.Message):
     __slots__ = ("node_bytes_per_second", "total_bytes_per_second", "deadline_ms", "hot_window_ms")

@@ -28,7 +28,7 @@ from kvtier.v1 import directory_pb2 as kvtier_dot_v1_dot_directory__pb2
 from kvtier.v1 import types_pb2 as kvtier_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\xc4\x04\n\x0bSessionInfo\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x14\n\x0cnamespace_id\x18\x03 \x01(\x0c\x12\r\n\x05model\x18\x04 \x01(\t\x12\r\n\x05owner\x18\x05 \x01(\x0c\x12\x12\n\nowner_name\x18\x06 \x01(\t\x12\x15\n\rowner_address\x18\x07 \x01(\t\x12\r\n\x05\x65poch\x18\x08 \x01(\x04\x12&\n\x05state\x18\t \x01(\x0e\x32\x17.kvtier.v1.SessionState\x12\x0e\n\x06target\x18\n \x01(\x0c\x12\x13\n\x0btarget_name\x18\x0b \x01(\t\x12\x0e\n\x06\x62locks\x18\x0c \x01(\x04\x12\x0e\n\x06tokens\x18\r \x01(\x04\x12&\n\x03ttl\x18\x0e \x01(\x0b\x32\x19.google.protobuf.Duration\x12\'\n\x04idle\x18\x0f \x01(\x0b\x32\x19.google.protobuf.Duration\x12*\n\x06opened\x18\x10 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nmigrations\x18\x12 \x01(\r\x12\x10\n\x08owner_up\x18\x13 \x01(\x08\x12\x13\n\x0b\x62\x61\x63kup_name\x18\x14 \x01(\t\x12)\n\x0bowner_usage\x18\x15 \x03(\x0b\x32\x14.kvtier.v1.TierUsage\x12\x15\n\rabsent_blocks\x18\x16 \x01(\x04\x12/\n\tmigration\x18\x17 \x01(\x0b\x32\x1c.kvtier.v1.MigrationProgress\x12\x0e\n\x06pinned\x18\x18 \x01(\x08\"I\n\tTierUsage\x12\x1d\n\x04tier\x18\x01 \x01(\x0e\x32\x0f.kvtier.v1.Tier\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\r\n\x05\x62ytes\x18\x03 \x01(\x04\"\xd2\x01\n\x12OpenSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x14\n\x0cnamespace_id\x18\x03 \x01(\x0c\x12&\n\x03ttl\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0c\x62lock_hashes\x18\x05 \x01(\x0c\x12\'\n\telsewhere\x18\x06 \x01(\x0e\x32\x14.kvtier.v1.Elsewhere\x12\x11\n\trequester\x18\x08 \x01(\t\x12\x0b\n\x03pin\x18\t \x01(\x08\"g\n\x13OpenSessionResponse\x12\'\n\x07session\x18\x01 \x01(\x0b\x32\x16.kvtier.v1.SessionInfo\x12\x12\n\ntaken_over\x18\x02 \x01(\x08\x12\x13\n\x0blost_blocks\x18\x03 \x01(\x04\"\x81\x01\n\x14\x41ppendSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x13\n\x0b\x66irst_block\x18\x03 \x01(\x04\x12\x14\n\x0c\x62lock_hashes\x18\x04 \x01(\x0c\x12\r\n\x05\x65poch\x18\x05 \x01(\x04\x12\x0e\n\x06source\x18\x06 \x01(\x0c\"F\n\x15\x41ppendSessionResponse\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x04\x12\x0e\n\x06tokens\x18\x02 \x01(\x04\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\"|\n\x11GetSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x12\n\nfrom_block\x18\x03 \x01(\x04\x12\x10\n\x08to_block\x18\x04 \x01(\x04\x12\r\n\x05usage\x18\x05 \x01(\x08\x12\x11\n\tplacement\x18\x06 \x01(\x08\"z\n\x12GetSessionResponse\x12\'\n\x07session\x18\x01 \x01(\x0b\x32\x16.kvtier.v1.SessionInfo\x12\x14\n\x0c\x62lock_hashes\x18\x02 \x01(\x0c\x12%\n\x06ranges\x18\x03 \x03(\x0b\x32\x15.kvtier.v1.BlockRange\"D\n\nBlockRange\x12\x13\n\x0b\x66irst_block\x18\x01 \x01(\x04\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x11\n\tlocations\x18\x03 \x03(\t\"\xca\x01\n\x13ListSessionsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12&\n\x05state\x18\x03 \x01(\x0e\x32\x17.kvtier.v1.SessionState\x12\'\n\x04idle\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05usage\x18\x05 \x01(\x08\x12\x11\n\tpage_size\x18\x06 \x01(\r\x12\x12\n\npage_token\x18\x07 \x01(\t\x12\x0e\n\x06search\x18\x08 \x01(\t\"m\n\x14ListSessionsResponse\x12(\n\x08sessions\x18\x01 \x03(\x0b\x32\x16.kvtier.v1.SessionInfo\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x12\n\ntotal_size\x18\x03 \x01(\r\"Y\n\x13\x43loseSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0e\n\x06\x66orced\x18\x03 \x01(\x08\x12\x11\n\trequester\x18\x04 \x01(\t\"\x16\n\x14\x43loseSessionResponse\"\xeb\x01\n\x15MigrateSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\n\n\x02to\x18\x03 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x12\x1c\n\x14max_bytes_per_second\x18\x05 \x01(\x04\x12+\n\x08\x64\x65\x61\x64line\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1d\n\x04tier\x18\x07 \x01(\x0e\x32\x0f.kvtier.v1.Tier\x12\x11\n\trequester\x18\x08 \x01(\t\x12\x17\n\x0f\x66ollows_request\x18\t \x01(\x08\"\x7f\n\x16MigrateSessionResponse\x12(\n\x04plan\x18\x01 \x01(\x0b\x32\x18.kvtier.v1.MigrationPlanH\x00\x12\x30\n\x08progress\x18\x02 \x01(\x0b\x32\x1c.kvtier.v1.MigrationProgressH\x00\x42\t\n\x07message\"\xa8\x02\n\rMigrationPlan\x12\'\n\x07session\x18\x01 \x01(\x0b\x32\x16.kvtier.v1.SessionInfo\x12\x13\n\x0btarget_name\x18\x02 \x01(\t\x12\x16\n\x0emissing_blocks\x18\x03 \x01(\x04\x12\x15\n\rmissing_bytes\x18\x04 \x01(\x04\x12\x16\n\x0emissing_tokens\x18\x05 \x01(\x04\x12\x13\n\x0blost_blocks\x18\x06 \x01(\x04\x12,\n\tcopy_time\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x31\n\x0erecompute_time\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1c\n\x14recompute_is_cheaper\x18\t \x01(\x08\"\xbe\x02\n\x11MigrationProgress\x12\r\n\x05state\x18\x01 \x01(\t\x12\r\n\x05\x65nded\x18\x02 \x01(\x08\x12\r\n\x05round\x18\x03 \x01(\r\x12\x15\n\rmissing_bytes\x18\x04 \x01(\x04\x12\x12\n\nsent_bytes\x18\x05 \x01(\x04\x12\x17\n\x0fremaining_bytes\x18\x06 \x01(\x04\x12\x18\n\x10\x62ytes_per_second\x18\x07 \x01(\x04\x12\x31\n\x0etime_remaining\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12(\n\x05pause\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x13\n\x0blost_blocks\x18\n \x01(\x04\x12\x0e\n\x06reason\x18\x0b \x01(\t\x12\r\n\x05owner\x18\x0c \x01(\x0c\x12\r\n\x05\x65poch\x18\r \x01(\x04\"L\n\x16\x43\x61ncelMigrationRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\trequester\x18\x03 \x01(\t\"\x19\n\x17\x43\x61ncelMigrationResponse*S\n\tElsewhere\x12\x19\n\x15\x45LSEWHERE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x45LSEWHERE_REFUSE\x10\x01\x12\x15\n\x11\x45LSEWHERE_MIGRATE\x10\x02\x32\xd3\x04\n\x0fSessionsService\x12L\n\x0bOpenSession\x12\x1d.kvtier.v1.OpenSessionRequest\x1a\x1e.kvtier.v1.OpenSessionResponse\x12R\n\rAppendSession\x12\x1f.kvtier.v1.AppendSessionRequest\x1a .kvtier.v1.AppendSessionResponse\x12I\n\nGetSession\x12\x1c.kvtier.v1.GetSessionRequest\x1a\x1d.kvtier.v1.GetSessionResponse\x12O\n\x0cListSessions\x12\x1e.kvtier.v1.ListSessionsRequest\x1a\x1f.kvtier.v1.ListSessionsResponse\x12O\n\x0c\x43loseSession\x12\x1e.kvtier.v1.CloseSessionRequest\x1a\x1f.kvtier.v1.CloseSessionResponse\x12W\n\x0eMigrateSession\x12 .kvtier.v1.MigrateSessionRequest\x1a!.kvtier.v1.MigrateSessionResponse0\x01\x12X\n\x0f\x43\x61ncelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\xf6\x04\n\x0bSessionInfo\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x14\n\x0cnamespace_id\x18\x03 \x01(\x0c\x12\r\n\x05model\x18\x04 \x01(\t\x12\r\n\x05owner\x18\x05 \x01(\x0c\x12\x12\n\nowner_name\x18\x06 \x01(\t\x12\x15\n\rowner_address\x18\x07 \x01(\t\x12\r\n\x05\x65poch\x18\x08 \x01(\x04\x12&\n\x05state\x18\t \x01(\x0e\x32\x17.kvtier.v1.SessionState\x12\x0e\n\x06target\x18\n \x01(\x0c\x12\x13\n\x0btarget_name\x18\x0b \x01(\t\x12\x0e\n\x06\x62locks\x18\x0c \x01(\x04\x12\x0e\n\x06tokens\x18\r \x01(\x04\x12&\n\x03ttl\x18\x0e \x01(\x0b\x32\x19.google.protobuf.Duration\x12\'\n\x04idle\x18\x0f \x01(\x0b\x32\x19.google.protobuf.Duration\x12*\n\x06opened\x18\x10 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nmigrations\x18\x12 \x01(\r\x12\x10\n\x08owner_up\x18\x13 \x01(\x08\x12\x13\n\x0b\x62\x61\x63kup_name\x18\x14 \x01(\t\x12)\n\x0bowner_usage\x18\x15 \x03(\x0b\x32\x14.kvtier.v1.TierUsage\x12\x15\n\rabsent_blocks\x18\x16 \x01(\x04\x12/\n\tmigration\x18\x17 \x01(\x0b\x32\x1c.kvtier.v1.MigrationProgress\x12\x0e\n\x06pinned\x18\x18 \x01(\x08\x12\x30\n\x0cpinned_until\x18\x19 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"I\n\tTierUsage\x12\x1d\n\x04tier\x18\x01 \x01(\x0e\x32\x0f.kvtier.v1.Tier\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\r\n\x05\x62ytes\x18\x03 \x01(\x04\"\x84\x02\n\x12OpenSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x14\n\x0cnamespace_id\x18\x03 \x01(\x0c\x12&\n\x03ttl\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0c\x62lock_hashes\x18\x05 \x01(\x0c\x12\'\n\telsewhere\x18\x06 \x01(\x0e\x32\x14.kvtier.v1.Elsewhere\x12\x11\n\trequester\x18\x08 \x01(\t\x12\x0b\n\x03pin\x18\t \x01(\x08\x12\x30\n\x0cpinned_until\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"g\n\x13OpenSessionResponse\x12\'\n\x07session\x18\x01 \x01(\x0b\x32\x16.kvtier.v1.SessionInfo\x12\x12\n\ntaken_over\x18\x02 \x01(\x08\x12\x13\n\x0blost_blocks\x18\x03 \x01(\x04\"\x81\x01\n\x14\x41ppendSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x13\n\x0b\x66irst_block\x18\x03 \x01(\x04\x12\x14\n\x0c\x62lock_hashes\x18\x04 \x01(\x0c\x12\r\n\x05\x65poch\x18\x05 \x01(\x04\x12\x0e\n\x06source\x18\x06 \x01(\x0c\"F\n\x15\x41ppendSessionResponse\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x04\x12\x0e\n\x06tokens\x18\x02 \x01(\x04\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\"|\n\x11GetSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x12\n\nfrom_block\x18\x03 \x01(\x04\x12\x10\n\x08to_block\x18\x04 \x01(\x04\x12\r\n\x05usage\x18\x05 \x01(\x08\x12\x11\n\tplacement\x18\x06 \x01(\x08\"z\n\x12GetSessionResponse\x12\'\n\x07session\x18\x01 \x01(\x0b\x32\x16.kvtier.v1.SessionInfo\x12\x14\n\x0c\x62lock_hashes\x18\x02 \x01(\x0c\x12%\n\x06ranges\x18\x03 \x03(\x0b\x32\x15.kvtier.v1.BlockRange\"D\n\nBlockRange\x12\x13\n\x0b\x66irst_block\x18\x01 \x01(\x04\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x11\n\tlocations\x18\x03 \x03(\t\"\xca\x01\n\x13ListSessionsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12&\n\x05state\x18\x03 \x01(\x0e\x32\x17.kvtier.v1.SessionState\x12\'\n\x04idle\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05usage\x18\x05 \x01(\x08\x12\x11\n\tpage_size\x18\x06 \x01(\r\x12\x12\n\npage_token\x18\x07 \x01(\t\x12\x0e\n\x06search\x18\x08 \x01(\t\"m\n\x14ListSessionsResponse\x12(\n\x08sessions\x18\x01 \x03(\x0b\x32\x16.kvtier.v1.SessionInfo\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x12\n\ntotal_size\x18\x03 \x01(\r\"Y\n\x13\x43loseSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0e\n\x06\x66orced\x18\x03 \x01(\x08\x12\x11\n\trequester\x18\x04 \x01(\t\"\x16\n\x14\x43loseSessionResponse\"\xeb\x01\n\x15MigrateSessionRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\n\n\x02to\x18\x03 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\x12\x1c\n\x14max_bytes_per_second\x18\x05 \x01(\x04\x12+\n\x08\x64\x65\x61\x64line\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1d\n\x04tier\x18\x07 \x01(\x0e\x32\x0f.kvtier.v1.Tier\x12\x11\n\trequester\x18\x08 \x01(\t\x12\x17\n\x0f\x66ollows_request\x18\t \x01(\x08\"\x7f\n\x16MigrateSessionResponse\x12(\n\x04plan\x18\x01 \x01(\x0b\x32\x18.kvtier.v1.MigrationPlanH\x00\x12\x30\n\x08progress\x18\x02 \x01(\x0b\x32\x1c.kvtier.v1.MigrationProgressH\x00\x42\t\n\x07message\"\xa8\x02\n\rMigrationPlan\x12\'\n\x07session\x18\x01 \x01(\x0b\x32\x16.kvtier.v1.SessionInfo\x12\x13\n\x0btarget_name\x18\x02 \x01(\t\x12\x16\n\x0emissing_blocks\x18\x03 \x01(\x04\x12\x15\n\rmissing_bytes\x18\x04 \x01(\x04\x12\x16\n\x0emissing_tokens\x18\x05 \x01(\x04\x12\x13\n\x0blost_blocks\x18\x06 \x01(\x04\x12,\n\tcopy_time\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x31\n\x0erecompute_time\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1c\n\x14recompute_is_cheaper\x18\t \x01(\x08\"\xbe\x02\n\x11MigrationProgress\x12\r\n\x05state\x18\x01 \x01(\t\x12\r\n\x05\x65nded\x18\x02 \x01(\x08\x12\r\n\x05round\x18\x03 \x01(\r\x12\x15\n\rmissing_bytes\x18\x04 \x01(\x04\x12\x12\n\nsent_bytes\x18\x05 \x01(\x04\x12\x17\n\x0fremaining_bytes\x18\x06 \x01(\x04\x12\x18\n\x10\x62ytes_per_second\x18\x07 \x01(\x04\x12\x31\n\x0etime_remaining\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12(\n\x05pause\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x13\n\x0blost_blocks\x18\n \x01(\x04\x12\x0e\n\x06reason\x18\x0b \x01(\t\x12\r\n\x05owner\x18\x0c \x01(\x0c\x12\r\n\x05\x65poch\x18\r \x01(\x04\"L\n\x16\x43\x61ncelMigrationRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x11\n\trequester\x18\x03 \x01(\t\"\x19\n\x17\x43\x61ncelMigrationResponse*S\n\tElsewhere\x12\x19\n\x15\x45LSEWHERE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x45LSEWHERE_REFUSE\x10\x01\x12\x15\n\x11\x45LSEWHERE_MIGRATE\x10\x02\x32\xd3\x04\n\x0fSessionsService\x12L\n\x0bOpenSession\x12\x1d.kvtier.v1.OpenSessionRequest\x1a\x1e.kvtier.v1.OpenSessionResponse\x12R\n\rAppendSession\x12\x1f.kvtier.v1.AppendSessionRequest\x1a .kvtier.v1.AppendSessionResponse\x12I\n\nGetSession\x12\x1c.kvtier.v1.GetSessionRequest\x1a\x1d.kvtier.v1.GetSessionResponse\x12O\n\x0cListSessions\x12\x1e.kvtier.v1.ListSessionsRequest\x1a\x1f.kvtier.v1.ListSessionsResponse\x12O\n\x0c\x43loseSession\x12\x1e.kvtier.v1.CloseSessionRequest\x1a\x1f.kvtier.v1.CloseSessionResponse\x12W\n\x0eMigrateSession\x12 .kvtier.v1.MigrateSessionRequest\x1a!.kvtier.v1.MigrateSessionResponse0\x01\x12X\n\x0f\x43\x61ncelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,46 +36,46 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvtier.v1.sessions_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1'
-  _globals['_ELSEWHERE']._serialized_start=3177
-  _globals['_ELSEWHERE']._serialized_end=3260
+  _globals['_ELSEWHERE']._serialized_start=3277
+  _globals['_ELSEWHERE']._serialized_end=3360
   _globals['_SESSIONINFO']._serialized_start=155
-  _globals['_SESSIONINFO']._serialized_end=735
-  _globals['_TIERUSAGE']._serialized_start=737
-  _globals['_TIERUSAGE']._serialized_end=810
-  _globals['_OPENSESSIONREQUEST']._serialized_start=813
-  _globals['_OPENSESSIONREQUEST']._serialized_end=1023
-  _globals['_OPENSESSIONRESPONSE']._serialized_start=1025
-  _globals['_OPENSESSIONRESPONSE']._serialized_end=1128
-  _globals['_APPENDSESSIONREQUEST']._serialized_start=1131
-  _globals['_APPENDSESSIONREQUEST']._serialized_end=1260
-  _globals['_APPENDSESSIONRESPONSE']._serialized_start=1262
-  _globals['_APPENDSESSIONRESPONSE']._serialized_end=1332
-  _globals['_GETSESSIONREQUEST']._serialized_start=1334
-  _globals['_GETSESSIONREQUEST']._serialized_end=1458
-  _globals['_GETSESSIONRESPONSE']._serialized_start=1460
-  _globals['_GETSESSIONRESPONSE']._serialized_end=1582
-  _globals['_BLOCKRANGE']._serialized_start=1584
-  _globals['_BLOCKRANGE']._serialized_end=1652
-  _globals['_LISTSESSIONSREQUEST']._serialized_start=1655
-  _globals['_LISTSESSIONSREQUEST']._serialized_end=1857
-  _globals['_LISTSESSIONSRESPONSE']._serialized_start=1859
-  _globals['_LISTSESSIONSRESPONSE']._serialized_end=1968
-  _globals['_CLOSESESSIONREQUEST']._serialized_start=1970
-  _globals['_CLOSESESSIONREQUEST']._serialized_end=2059
-  _globals['_CLOSESESSIONRESPONSE']._serialized_start=2061
-  _globals['_CLOSESESSIONRESPONSE']._serialized_end=2083
-  _globals['_MIGRATESESSIONREQUEST']._serialized_start=2086
-  _globals['_MIGRATESESSIONREQUEST']._serialized_end=2321
-  _globals['_MIGRATESESSIONRESPONSE']._serialized_start=2323
-  _globals['_MIGRATESESSIONRESPONSE']._serialized_end=2450
-  _globals['_MIGRATIONPLAN']._serialized_start=2453
-  _globals['_MIGRATIONPLAN']._serialized_end=2749
-  _globals['_MIGRATIONPROGRESS']._serialized_start=2752
-  _globals['_MIGRATIONPROGRESS']._serialized_end=3070
-  _globals['_CANCELMIGRATIONREQUEST']._serialized_start=3072
-  _globals['_CANCELMIGRATIONREQUEST']._serialized_end=3148
-  _globals['_CANCELMIGRATIONRESPONSE']._serialized_start=3150
-  _globals['_CANCELMIGRATIONRESPONSE']._serialized_end=3175
-  _globals['_SESSIONSSERVICE']._serialized_start=3263
-  _globals['_SESSIONSSERVICE']._serialized_end=3858
+  _globals['_SESSIONINFO']._serialized_end=785
+  _globals['_TIERUSAGE']._serialized_start=787
+  _globals['_TIERUSAGE']._serialized_end=860
+  _globals['_OPENSESSIONREQUEST']._serialized_start=863
+  _globals['_OPENSESSIONREQUEST']._serialized_end=1123
+  _globals['_OPENSESSIONRESPONSE']._serialized_start=1125
+  _globals['_OPENSESSIONRESPONSE']._serialized_end=1228
+  _globals['_APPENDSESSIONREQUEST']._serialized_start=1231
+  _globals['_APPENDSESSIONREQUEST']._serialized_end=1360
+  _globals['_APPENDSESSIONRESPONSE']._serialized_start=1362
+  _globals['_APPENDSESSIONRESPONSE']._serialized_end=1432
+  _globals['_GETSESSIONREQUEST']._serialized_start=1434
+  _globals['_GETSESSIONREQUEST']._serialized_end=1558
+  _globals['_GETSESSIONRESPONSE']._serialized_start=1560
+  _globals['_GETSESSIONRESPONSE']._serialized_end=1682
+  _globals['_BLOCKRANGE']._serialized_start=1684
+  _globals['_BLOCKRANGE']._serialized_end=1752
+  _globals['_LISTSESSIONSREQUEST']._serialized_start=1755
+  _globals['_LISTSESSIONSREQUEST']._serialized_end=1957
+  _globals['_LISTSESSIONSRESPONSE']._serialized_start=1959
+  _globals['_LISTSESSIONSRESPONSE']._serialized_end=2068
+  _globals['_CLOSESESSIONREQUEST']._serialized_start=2070
+  _globals['_CLOSESESSIONREQUEST']._serialized_end=2159
+  _globals['_CLOSESESSIONRESPONSE']._serialized_start=2161
+  _globals['_CLOSESESSIONRESPONSE']._serialized_end=2183
+  _globals['_MIGRATESESSIONREQUEST']._serialized_start=2186
+  _globals['_MIGRATESESSIONREQUEST']._serialized_end=2421
+  _globals['_MIGRATESESSIONRESPONSE']._serialized_start=2423
+  _globals['_MIGRATESESSIONRESPONSE']._serialized_end=2550
+  _globals['_MIGRATIONPLAN']._serialized_start=2553
+  _globals['_MIGRATIONPLAN']._serialized_end=2849
+  _globals['_MIGRATIONPROGRESS']._serialized_start=2852
+  _globals['_MIGRATIONPROGRESS']._serialized_end=3170
+  _globals['_CANCELMIGRATIONREQUEST']._serialized_start=3172
+  _globals['_CANCELMIGRATIONREQUEST']._serialized_end=3248
+  _globals['_CANCELMIGRATIONRESPONSE']._serialized_start=3250
+  _globals['_CANCELMIGRATIONRESPONSE']._serialized_end=3275
+  _globals['_SESSIONSSERVICE']._serialized_start=3363
+  _globals['_SESSIONSSERVICE']._serialized_end=3958
 # @@protoc_insertion_point(module_scope)

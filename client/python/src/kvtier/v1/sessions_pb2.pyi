@@ -23,7 +23,7 @@ ELSEWHERE_REFUSE: Elsewhere
 ELSEWHERE_MIGRATE: Elsewhere
 
 class SessionInfo(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "ttl", "idle", "opened", "migrations", "owner_up", "backup_name", "owner_usage", "absent_blocks", "migration", "pinned")
+    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "ttl", "idle", "opened", "migrations", "owner_up", "backup_name", "owner_usage", "absent_blocks", "migration", "pinned", "pinned_until")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -47,6 +47,7 @@ class SessionInfo(_message.Message):
     ABSENT_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     MIGRATION_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
+    PINNED_UNTIL_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
@@ -70,7 +71,8 @@ class SessionInfo(_message.Message):
     absent_blocks: int
     migration: MigrationProgress
     pinned: bool
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., owner_usage: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
+    pinned_until: _timestamp_pb2.Timestamp
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., owner_usage: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ..., pinned_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class TierUsage(_message.Message):
     __slots__ = ("tier", "blocks", "bytes")
@@ -83,7 +85,7 @@ class TierUsage(_message.Message):
     def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "ttl", "block_hashes", "elsewhere", "requester", "pin")
+    __slots__ = ("session", "tenant", "namespace_id", "ttl", "block_hashes", "elsewhere", "requester", "pin", "pinned_until")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -92,6 +94,7 @@ class OpenSessionRequest(_message.Message):
     ELSEWHERE_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
+    PINNED_UNTIL_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
@@ -100,7 +103,8 @@ class OpenSessionRequest(_message.Message):
     elsewhere: Elsewhere
     requester: str
     pin: bool
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., requester: _Optional[str] = ..., pin: bool = ...) -> None: ...
+    pinned_until: _timestamp_pb2.Timestamp
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., requester: _Optional[str] = ..., pin: bool = ..., pinned_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
     __slots__ = ("session", "taken_over", "lost_blocks")

@@ -79,7 +79,7 @@ function sessionDetails({ session: s, ranges }) {
     ["Tenant", name(s.tenant)],
     ["Model", name(s.model)],
     ["Namespace", el("code", shortID(s.namespaceId))],
-    ["State", [stateBadge(s), s.pinned && badge("pinned")]],
+    ["State", [stateBadge(s), s.pinned && badge(s.pinnedUntil ? "pinned temporarily" : "pinned")]],
     ["Owner", ownerText(s)],
     ["Backup of its hashes", s.backupName || NONE],
     ["Length", `${count(s.tokens)} tokens in ${count(s.blocks)} blocks`],
