@@ -40,7 +40,9 @@ MAX_TOKENS = 1024
 class Engine:
     """A vLLM server that registers its URL with its node."""
 
-    def __init__(self, weights: str, node: Node, log: Path, max_tokens: int = MAX_TOKENS) -> None:
+    def __init__(
+        self, weights: str, node: Node, log: Path, max_tokens: int = MAX_TOKENS, flags: tuple[str, ...] = ()
+    ) -> None:
         self.node = node
         self.address = reserve_address()
         self._log = log
@@ -64,6 +66,7 @@ class Engine:
             *(f"--host={host}", f"--port={port}", f"--block-size={BLOCK_TOKENS}", f"--max-model-len={max_tokens}"),
             *("--dtype=float32", "--enforce-eager", "--enable-prompt-tokens-details"),
             *("--kv-transfer-config", json.dumps(transfer)),
+            *flags,
         ]
         env = os.environ | ENVIRONMENT | {"VLLM_ENABLE_V1_MULTIPROCESSING": "1", "OMP_NUM_THREADS": "1"}
         with log.open("w") as out:

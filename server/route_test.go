@@ -84,7 +84,7 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 	// routeResponse returns the expected response for an engine and the session's owner.
 	routeResponse := func(url, id, owner string) string {
 		return `{"url":"` + url + `","urls":["` + url + `"],"instance_id":"` + id +
-			`","node":"n","draining":false,"owner":` + owner + `}`
+			`","node":"n","draining":false,"owner":` + owner + `,"in_service_urls":["` + url + `"]}`
 	}
 	withOwner := routeResponse("http://a", "m", `{"node":"n","epoch":1,"pinned":false}`)
 	for _, tc := range []struct {

@@ -92,9 +92,29 @@ func (p *parameters) tlsConfig() (*tls.Config, error) {
 	return config, nil
 }
 
-// filter keeps the endpoints that kvtier's /route prefers: those on the node that owns the request's
-// session or, if there is none, those on nodes that are not draining. llm-d's scorers choose among them.
-// It is safe for concurrent use.
+// route is the part of the response of /route that the filter uses.
+type route struct {
+	URLs          []string `json:"urls"`     // the owner's engines, if it has any
+	Node          string   `json:"node"`     // the node of the engine that /route chose from URLs
+	Draining      bool     `json:"draining"` // that node is draining or drained
+	InServiceURLs []string `json:"in_service_urls"`
+	Owner         struct {
+		Node   string `json:"node"`
+		Pinned bool   `json:"pinned"`
+	} `json:"owner"`
+}
+
+// pinnedURLs returns the engines to which the session is pinned, if any. A drain overrides a pin.
+func (r *route) pinnedURLs() []string {
+	if r.Owner.Pinned && r.Node == r.Owner.Node && !r.Draining {
+		return r.URLs
+	}
+	return nil
+}
+
+// filter applies an operator's decisions: it keeps the endpoints on the owner of a pinned session, and
+// otherwise those on all nodes in service. llm-d's scorers choose among them. An unpinned session is free to
+// leave its owner, because any engine can load its pages. The filter is safe for concurrent use.
 type filter struct {
 	name    string
 	params  parameters
@@ -185,42 +205,49 @@ func ends(id string, n int) string {
 }
 
 // Filter implements scheduling.Filter. The cache never fails a request, so it keeps every endpoint if
-// the lookup fails or names none of them.
+// the lookup fails or none of them is in service.
 func (f *filter) Filter(
 	ctx context.Context,
 	request *scheduling.InferenceRequest,
 	endpoints []scheduling.Endpoint,
 ) []scheduling.Endpoint {
-	urls, err := f.lookUp(ctx, request.TargetModel, request.Headers[sessionHeader])
+	found, err := f.lookUp(ctx, request.TargetModel, request.Headers[sessionHeader])
 	if err != nil {
-		log.FromContext(ctx).Error(err, "kvtier's route lookup failed; ignoring sessions and drains")
+		log.FromContext(ctx).Error(err, "kvtier's route lookup failed; ignoring pins and drains")
 		return endpoints
 	}
 
-	preferred := map[string]bool{}
-	for _, engine := range urls {
-		preferred[hostPort(engine)] = true
+	// llm-d may have removed the owner's engines from its pool. A pinned session then still avoids drained nodes.
+	for _, urls := range [][]string{found.pinnedURLs(), found.InServiceURLs} {
+		if kept := endpointsAt(urls, endpoints); len(kept) > 0 {
+			return kept
+		}
 	}
-	kept := slices.DeleteFunc(slices.Clone(endpoints), func(e scheduling.Endpoint) bool {
-		return !preferred[net.JoinHostPort(e.GetMetadata().Address, e.GetMetadata().Port)]
-	})
-	if len(kept) == 0 {
-		log.FromContext(ctx).Info("no endpoint has an address that kvtier prefers; "+
-			"check that kvtier.engine_url is the endpoint's IP address and port", "preferred", urls)
-		return endpoints
-	}
-	return kept
+	log.FromContext(ctx).Info("no endpoint is on a kvtier node in service; ignoring pins and drains; "+
+		"check that kvtier.engine_url is the endpoint's IP address and port", "inService", found.InServiceURLs)
+	return endpoints
 }
 
-// lookUp returns the URLs of the preferred engines. It asks at most two nodes.
-func (f *filter) lookUp(ctx context.Context, model, session string) ([]string, error) {
+// endpointsAt returns the endpoints that have the address of one of the URLs.
+func endpointsAt(urls []string, endpoints []scheduling.Endpoint) []scheduling.Endpoint {
+	addresses := map[string]bool{}
+	for _, engine := range urls {
+		addresses[hostPort(engine)] = true
+	}
+	return slices.DeleteFunc(slices.Clone(endpoints), func(e scheduling.Endpoint) bool {
+		return !addresses[net.JoinHostPort(e.GetMetadata().Address, e.GetMetadata().Port)]
+	})
+}
+
+// lookUp returns a request's route. It asks at most two nodes.
+func (f *filter) lookUp(ctx context.Context, model, session string) (*route, error) {
 	var errs []error
 	for range min(2, len(f.params.Nodes)) {
 		current := f.current.Load()
 		node := f.params.Nodes[current%uint32(len(f.params.Nodes))]
-		urls, err := f.ask(ctx, node, url.Values{"model": {model}, "session": {session}})
+		found, err := f.ask(ctx, node, url.Values{"model": {model}, "session": {session}})
 		if err == nil {
-			return urls, nil
+			return found, nil
 		}
 
 		errs = append(errs, err)
@@ -230,7 +257,7 @@ func (f *filter) lookUp(ctx context.Context, model, session string) ([]string, e
 }
 
 // ask calls /route on one node.
-func (f *filter) ask(ctx context.Context, node string, query url.Values) ([]string, error) {
+func (f *filter) ask(ctx context.Context, node string, query url.Values) (*route, error) {
 	address := strings.TrimSuffix(node, "/") + "/route?" + query.Encode()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
 	if err != nil {
@@ -260,13 +287,11 @@ func (f *filter) ask(ctx context.Context, node string, query url.Values) ([]stri
 		return nil, fmt.Errorf("%s: %s: %s", node, resp.Status, body[:min(len(body), maxErrorSize)])
 	}
 
-	var route struct {
-		URLs []string `json:"urls"`
-	}
-	if err := json.Unmarshal(body, &route); err != nil {
+	found := &route{}
+	if err := json.Unmarshal(body, found); err != nil {
 		return nil, fmt.Errorf("%s: %w", node, err)
 	}
-	return route.URLs, nil
+	return found, nil
 }
 
 // hostPort returns the host:port of an HTTP or HTTPS URL, and "" for anything else.

@@ -15,14 +15,32 @@ import (
 	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/scheduling"
 )
 
-// startNode starts a router API that prefers the given URLs for session "a b" of model "m".
-func startNode(t *testing.T, urls ...string) string {
+// The node "a" has the engines on ports 80 and 8000, and "b" has the one on 9000. Port 7000 is on a drained node.
+const (
+	enginesOfA = `"http://10.0.0.1", "http://10.0.0.1:8000"`
+	engineOfB  = `"http://10.0.0.1:9000"`
+	unknown    = `"http://10.0.0.2:8000"` // an engine that is not among llm-d's endpoints
+
+	routedToA    = `"node": "a", "urls": [` + enginesOfA + `], `
+	pinnedToA    = `"owner": {"node": "a", "pinned": true}, `
+	allInService = `"in_service_urls": [` + enginesOfA + `, ` + engineOfB + `]`
+	bInService   = `"in_service_urls": [` + engineOfB + `]`
+)
+
+// startNode starts a router API that returns the given fields for session "a b" of model "m". Without a
+// session, it returns no owner.
+func startNode(t *testing.T, fields string) string {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Header.Get("Authorization") != "Bearer secret" || r.URL.RequestURI() != "/route?model=m&session=a+b" {
+		switch uri := r.URL.RequestURI(); {
+		case r.Header.Get("Authorization") != "Bearer secret":
 			http.Error(w, "denied", http.StatusForbidden)
-			return
+		case uri == "/route?model=m&session=a+b":
+			fmt.Fprint(w, "{"+fields+"}")
+		case uri == "/route?model=m&session=":
+			fmt.Fprint(w, "{"+routedToA+`"owner": null, `+allInService+"}")
+		default:
+			http.NotFound(w, r)
 		}
-		_ = json.NewEncoder(w).Encode(map[string]any{"urls": urls})
 	}))
 	t.Cleanup(server.Close)
 	return server.URL
@@ -30,22 +48,42 @@ func startNode(t *testing.T, urls ...string) string {
 
 func TestFilter(t *testing.T) {
 	const down = "http://127.0.0.1:1"
-	owner := startNode(t, "http://10.0.0.1", "http://10.0.0.1:8000")
-	all := []string{"80", "8000", "9000"}
+	hung := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
+	defer hung.Close()
+	pinned := startNode(t, routedToA+pinnedToA+allInService)
+	nodeWith := func(fields string) []string { return []string{startNode(t, fields)} }
+
+	all := []string{"80", "7000", "8000", "9000"}
+	inService, onA, onB := []string{"80", "8000", "9000"}, []string{"80", "8000"}, []string{"9000"}
 	for name, test := range map[string]struct {
-		nodes []string
-		token string
-		want  []string // ports
+		nodes      []string
+		wrongToken bool
+		noSession  bool
+		want       []string // ports
 	}{
-		"the owner's engines": {[]string{owner}, "secret\n", []string{"80", "8000"}},
-		"one node is down":    {[]string{down, owner}, "secret", []string{"80", "8000"}},
-		"all nodes are down":  {[]string{down}, "secret", all},
-		"a wrong token":       {[]string{owner}, "wrong", all},
-		"an unknown engine":   {[]string{startNode(t, "http://10.0.0.2:8000")}, "secret", all},
+		"pinned":     {nodes: []string{pinned}, want: onA},
+		"not pinned": {nodes: nodeWith(routedToA + `"owner": {"node": "a"}, ` + allInService), want: inService},
+		"no session": {nodes: []string{pinned}, noSession: true, want: inService},
+		"pinned to a draining node": {
+			nodes: nodeWith(routedToA + pinnedToA + `"draining": true, ` + bInService), want: onB},
+		"pinned to an engine that llm-d lacks": {
+			nodes: nodeWith(`"node": "a", "urls": [` + unknown + `], ` + pinnedToA + bInService), want: onB},
+		"every node is draining": {
+			nodes: nodeWith(routedToA + `"draining": true, "in_service_urls": []`), want: all},
+		"only unknown engines": {nodes: nodeWith(`"in_service_urls": [` + unknown + `]`), want: all},
+		"a malformed response": {nodes: nodeWith(`"urls"`), want: all},
+		"one node is down":     {nodes: []string{down, pinned}, want: onA},
+		"all nodes are down":   {nodes: []string{down}, want: all},
+		"the only node hangs":  {nodes: []string{hung.URL}, want: all},
+		"a wrong token":        {nodes: []string{pinned}, wrongToken: true, want: all},
 	} {
 		t.Run(name, func(t *testing.T) {
+			token := "secret\n"
+			if test.wrongToken {
+				token = "wrong"
+			}
 			params := parameters{Nodes: test.nodes, TokenFile: filepath.Join(t.TempDir(), "token")}
-			if err := os.WriteFile(params.TokenFile, []byte(test.token), 0o600); err != nil {
+			if err := os.WriteFile(params.TokenFile, []byte(token), 0o600); err != nil {
 				t.Fatal(err)
 			}
 			raw, _ := json.Marshal(params)
@@ -62,6 +100,9 @@ func TestFilter(t *testing.T) {
 
 			f := created.(*filter)
 			request := &scheduling.InferenceRequest{TargetModel: "m", Headers: map[string]string{"session-id": "a b"}}
+			if test.noSession {
+				clear(request.Headers)
+			}
 			if err := f.RequestHeader(t.Context(), request); err != nil {
 				t.Fatal(err)
 			}

@@ -1,6 +1,6 @@
-// Command llmd is llm-d's endpoint picker with one more plug-in, kvtier-filter, which sends each
-// request to the node that owns its session. It is a module of its own, so that kvtier does not depend
-// on llm-d or Kubernetes.
+// Command llmd is llm-d's endpoint picker with one more plug-in, kvtier-filter, which keeps requests
+// away from draining nodes and sends a pinned session to its owner. It is a module of its own, so that
+// kvtier does not depend on llm-d or Kubernetes.
 package main
 
 import (

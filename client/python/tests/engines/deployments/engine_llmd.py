@@ -1,4 +1,4 @@
-"""Tests that traffic follows sessions under llm-d's endpoint picker, with two vLLM servers.
+"""Tests that llm-d's endpoint picker balances conversations and obeys operators, with two vLLM servers.
 
 The picker is deploy/llmd with its configuration. The command `pick` stands in for Envoy.
 """
@@ -6,10 +6,12 @@ The picker is deploy/llmd with its configuration. The command `pick` stands in f
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import subprocess
 import sys
 import urllib.request
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -32,6 +34,12 @@ PROGRAMS = ROOT / "bin" / "llmd"  # built by make
 FIRST_PROMPT_TOKENS = 300
 REPLY_TOKENS = 8
 
+# One of the requests that make an engine busy fills most of its KV cache, so the others wait.
+KV_CACHE_BLOCKS = 72
+BUSY_REQUESTS = 32
+BUSY_PROMPT_TOKENS = 800
+BUSY_REPLY_TOKENS = 200
+
 
 @pytest.fixture(scope="module")
 def weights() -> str:
@@ -49,7 +57,8 @@ def engines(weights: str) -> Iterator[list[Engine]]:
 
         started: list[Engine] = []
         for node in (first, second):
-            started.append(Engine(weights, node, node.directory / "vllm.log"))
+            small_cache = (f"--num-gpu-blocks-override={KV_CACHE_BLOCKS}",)
+            started.append(Engine(weights, node, node.directory / "vllm.log", flags=small_cache))
             stack.callback(started[-1].stop)
         wait_until("vLLM", lambda: all(engine.is_ready() for engine in started), 900)
         yield started
@@ -104,15 +113,27 @@ class Conversation:
         self.session = session
         self.history = long_prompt(weights, FIRST_PROMPT_TOKENS)
 
-    def take_turn(self) -> tuple[Engine, int]:
-        """Send one request. Returns its engine, and how many full blocks of the prompt missed the cache."""
-        body = {"model": self._weights, "prompt": self.history, "max_tokens": REPLY_TOKENS, "cache_salt": self._salt}
-        pick = [PROGRAMS / "pick", self._picker, self._header]
-        headers = json.loads(subprocess.check_output(pick, input=json.dumps(body).encode(), timeout=120))
-        engine = self._engines[headers["x-gateway-destination-endpoint"]]
+    def pick(self) -> Engine:
+        """Return the engine that the picker chooses for the next turn, without sending the request there."""
+        return self._engines[self._ask_picker()["x-gateway-destination-endpoint"]]
 
-        reply, cached = complete(f"http://{engine.address}", headers["x-session-id"], **body)
-        missed = (len(self.history) - cached) // BLOCK_TOKENS
+    def _ask_picker(self) -> dict[str, str]:
+        pick = [PROGRAMS / "pick", self._picker, self._header]
+        return json.loads(subprocess.check_output(pick, input=json.dumps(self._body()).encode(), timeout=120))
+
+    def _body(self) -> dict[str, Any]:
+        return {"model": self._weights, "prompt": self.history, "max_tokens": REPLY_TOKENS, "cache_salt": self._salt}
+
+    def take_turn(self, new_tokens: int = 0, busy_engine: Engine | None = None) -> tuple[Engine, int]:
+        """Send one request. Returns its engine, and how many full blocks of earlier turns missed the cache."""
+        earlier_tokens = len(self.history)
+        self.history = self.history + self.history[:new_tokens]
+        headers = self._ask_picker()
+        engine = self._engines[headers["x-gateway-destination-endpoint"]]
+        assert engine is not busy_engine, "the request would wait for minutes"
+
+        reply, cached = complete(f"http://{engine.address}", headers["x-session-id"], **self._body())
+        missed = (earlier_tokens - cached) // BLOCK_TOKENS
         self.history = self.history + reply
         eventually("the session to list its blocks", lambda: self._blocks(engine) == self._computed_blocks())
         return engine, missed
@@ -152,23 +173,59 @@ def drained(engine: Engine) -> Iterator[None]:
         kvtier_command(engine, "undrain", engine.node.name)
 
 
-def test_traffic_follows_drain_and_migration(engines: list[Engine], weights: str, tmp_path: Path) -> None:
+@contextlib.contextmanager
+def busy(engine: Engine, weights: str) -> Iterator[None]:
+    """Fill an engine's KV cache and its queue with minutes of work, which it abandons when the block ends."""
+    body = {"prompt": long_prompt(weights, BUSY_PROMPT_TOKENS), "max_tokens": BUSY_REPLY_TOKENS, "ignore_eos": True}
+    with contextlib.ExitStack() as stack:
+        for _ in range(BUSY_REQUESTS):
+            connection = stack.enter_context(contextlib.closing(http.client.HTTPConnection(engine.address)))
+            unshared = json.dumps(body | {"cache_salt": uuid.uuid4().hex, "stream": True})
+            connection.request("POST", "/v1/completions", unshared, {"Content-Type": "application/json"})
+        yield
+
+
+def test_conversation_leaves_a_busy_engine_but_obeys_operators(
+    engines: list[Engine], weights: str, tmp_path: Path
+) -> None:
     wait_for_route(engines, weights, "", engines)
     with run_picker(tmp_path, engines, with_filter=True) as picker:
         chat = Conversation(picker, engines, weights, "x-claude-code-session-id", "followed")
-        old, _ = chat.take_turn()
-        (new,) = (engine for engine in engines if engine is not old)
-        assert chat.take_turn() == (old, 0)
+        home, _ = chat.take_turn()
+        (other,) = (engine for engine in engines if engine is not home)
+        assert chat.take_turn() == (home, 0)
 
-        with drained(old):
-            wait_for_route(engines, weights, chat.session, [new])
-            assert chat.take_turn() == (new, 0)
-
-        # Both nodes are in service again, so only the session's owner decides.
+        # The picker also expects this second conversation's prompt on that engine. The probe reveals when the
+        # picker has seen the load, without adding the chat's prompt to the other engine's index.
+        probe = Conversation(picker, engines, weights, "x-session-id", "probe")
+        with drained(other):
+            wait_for_route(engines, weights, "", [home])
+            assert probe.pick() is home
         wait_for_route(engines, weights, "", engines)
-        kvtier_command(new, "migrate", chat.session, "--to", old.node.name)
-        wait_for_route(engines, weights, chat.session, [old])
-        assert chat.take_turn() == (old, 0)
+
+        with busy(home, weights):
+            eventually("the picker to see the load", lambda: probe.pick() is other)
+
+            # The KV cache is briefly empty between two requests, but the queue alone outweighs half a prompt.
+            assert chat.take_turn(new_tokens=FIRST_PROMPT_TOKENS, busy_engine=home) == (other, 0)
+            wait_for_route(engines, weights, chat.session, [other])  # the session has followed its request
+
+            # From here on, the scorers would choose the idle engine.
+            with drained(other):
+                wait_for_route(engines, weights, chat.session, [home])
+                assert [chat.pick(), probe.pick()] == [home, home]
+
+            # The drain has pinned only the session that it moved.
+            wait_for_route(engines, weights, "", engines)
+            assert [chat.pick(), probe.pick()] == [home, other]
+
+        assert chat.take_turn() == (home, 0)
+        kvtier_command(home, "migrate", chat.session, "--to", other.node.name)
+        wait_for_route(engines, weights, chat.session, [other])
+        with busy(other, weights):
+            eventually("the picker to see the load", lambda: all(probe.pick() is home for _ in range(8)))
+            assert [chat.pick() for _ in range(8)] == [other] * 8
+        assert chat.take_turn() == (other, 0)
 
 
 def test_traffic_stays_without_the_filter(engines: list[Engine], weights: str, tmp_path: Path) -> None:
