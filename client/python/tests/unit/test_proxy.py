@@ -1,4 +1,4 @@
-"""Tests deploy/nginx.conf with real nginx and real nodes. The engines only echo requests."""
+"""Tests the nginx configurations in deploy with real nginx and real nodes. The engines only echo requests."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import contextlib
 import dataclasses
 import http.server
 import json
+import re
 import subprocess
 import sys
 import threading
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -63,6 +65,9 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
             authorization=self.headers["Authorization"],
             routing_key=self.headers["X-SGL-Routing-Key"],
         )
+        if self.headers["X-Hold"]:
+            self.server.held_requests.append(echo)
+            self.server.may_respond.wait(120)
         self.send_response(self.server.status)
         self.end_headers()
         self.wfile.write(json.dumps(echo).encode())
@@ -79,6 +84,8 @@ class EchoEngine(http.server.ThreadingHTTPServer):
         self.node = node
         self.name = node.flags["name"]
         self.status = 200
+        self.held_requests: list[Echo] = []  # those with the header X-Hold, which wait for may_respond
+        self.may_respond = threading.Event()
         self.address = f"127.0.0.1:{self.server_port}"
         instance = kvtier.EngineInstance(self.name, LAYOUT.model, f"http://{self.address}")
         self.adapter = Engine(node, VLLM_LAYOUT, instance=instance)
@@ -161,6 +168,13 @@ def query(node: Node) -> dict[str, tuple[int, bool, bool]]:
         }
 
 
+def drain(name: str, through: Node) -> None:
+    """Drain a node, as soon as another one has joined and can take its sessions."""
+    command = [BINARY, "drain", name, "--socket", through.socket]
+    eventually("a target", lambda: subprocess.run([*command, "--dry-run"], check=False, timeout=120).returncode == 0)
+    subprocess.run(command, check=True, timeout=120)
+
+
 def test_traffic_follows_migration_and_drain(engines: list[EchoEngine], proxy: Proxy) -> None:
     """Requests go to the engine on the session's owner, and none go to a draining node."""
     first, second = engines
@@ -188,6 +202,88 @@ def test_traffic_follows_migration_and_drain(engines: list[EchoEngine], proxy: P
         with client.fetch(ns, HASHES) as lease:
             assert lease.usable_blocks == 12
             assert_pages(lease, HASHES)
+
+
+def test_route_lists_the_engines_in_service(engines: list[EchoEngine]) -> None:
+    """The list does not depend on the owner, and the lookup's own choice does not depend on the list."""
+    first, second = engines
+
+    def wait_for(owner: EchoEngine, in_service: list[EchoEngine], *, is_pinned: bool) -> None:
+        def look_up(node: Node) -> tuple[str, bool, list[str]] | None:
+            url = f"http://127.0.0.1:{node.http_port}/route?model={LAYOUT.model}&session=talk"
+            try:
+                with urllib.request.urlopen(url, timeout=120) as response:
+                    route = json.load(response)
+            except urllib.error.HTTPError as e:
+                with e:
+                    if b"replica is behind" not in e.read():
+                        raise
+                return None  # the node has only just joined
+            return route["url"], route["owner"]["pinned"], route["in_service_urls"]
+
+        want = f"http://{owner.address}", is_pinned, sorted(f"http://{engine.address}" for engine in in_service)
+        eventually(f"the route {want}", lambda: all(look_up(engine.node) == want for engine in engines))
+
+    wait_for(first, engines, is_pinned=False)
+    drain("first", second.node)
+    wait_for(second, [second], is_pinned=True)
+    subprocess.run([BINARY, "undrain", "first", "--socket", second.node.socket], check=True, timeout=120)
+    wait_for(second, engines, is_pinned=True)
+
+
+def test_edited_history_keeps_the_end_of_a_pin(engines: list[EchoEngine]) -> None:
+    _, second = engines
+    drain("first", second.node)
+    drained = kvtier.session_info(second.adapter.client, "talk")
+    assert drained.pinned_until is not None
+
+    second.adapter.request(SessionParams("talk"), HASHES[6:]).end()
+    second.adapter.wait_for_blocks("talk", 6)
+    edited = kvtier.session_info(second.adapter.client, "talk")
+    assert edited.epoch > drained.epoch
+    assert (edited.pinned, edited.pinned_until) == (True, drained.pinned_until)
+
+
+def test_max_conns_overflows_only_while_an_engine_is_full(engines: list[EchoEngine], tmp_path: Path) -> None:
+    site = (ROOT / "deploy/nginx-max-conns.conf").read_text()
+    (limit,) = {int(each) for each in re.findall(r"max_conns=(\d+)", site)}
+    site = re.sub(r".*10\.0\.0\.3:8000.*", "", site)
+    for number, engine in enumerate(engines, 1):
+        site = site.replace(f"10.0.0.{number}:8000", engine.address)
+
+    with ThreadPoolExecutor(2 * limit) as threads, contextlib.closing(Proxy(tmp_path, site)) as proxy:
+        (home,) = {send(proxy).engine for _ in range(4)}
+        (other,) = {engine.name for engine in engines} - {home}
+        held = []
+
+        def hold(requests: int) -> None:
+            for _ in range(requests):
+                held.append(threads.submit(post, proxy, {"X-Session-ID": "talk", "X-Hold": "yes"}))
+                eventually("the request", lambda: sum(len(each.held_requests) for each in engines) == len(held))
+
+        try:
+            hold(limit)
+            assert {send(proxy).engine for _ in range(4)} == {other}
+            hold(limit)
+            assert {send(proxy).engine for _ in range(4)} == {home}  # every engine is full
+        finally:
+            for engine in engines:
+                engine.may_respond.set()
+        assert [request.result().engine for request in held] == [home] * limit + [other] * limit
+        assert {send(proxy).engine for _ in range(4)} == {home}
+
+        # A stopped engine's conversations go to another one.
+        next(engine for engine in engines if engine.name == home).stop_listening()
+        assert {send(proxy).engine for _ in range(4)} == {other}
+
+
+def test_max_conns_example_agrees_with_the_guide_and_the_other_configuration() -> None:
+    example = (ROOT / "deploy/nginx-max-conns.conf").read_text()
+    (excerpt,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/guides/session-routing.md").read_text(), re.DOTALL)
+    assert excerpt in example
+
+    session_names = example[example.index("# Agents name their session") : example.index("log_format")]
+    assert session_names in (ROOT / "deploy/nginx.conf").read_text()
 
 
 def test_session_headers_of_agents(engines: list[EchoEngine], proxy: Proxy) -> None:
