@@ -159,7 +159,7 @@ func (r *router) call(method, target, body string) *httptest.ResponseRecorder {
 func (f *fleet) route(session string) (*server, error) {
 	var lastError string
 	for _, via := range f.serving() {
-		response := via.router.call(http.MethodGet, "/route?model="+f.Namespace.Layout.Model+"&session="+session, "")
+		response := via.router.call(http.MethodHead, "/route?model="+f.Namespace.Layout.Model+"&session="+session, "")
 		for _, s := range f.serving() {
 			if s.engineURL() == response.Header().Get("X-Kvtier-Engine") {
 				return s, nil

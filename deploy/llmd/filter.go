@@ -42,7 +42,7 @@ const (
 	parentEndBytes   = 12
 	subagentEndBytes = 19
 
-	lookupTimeout   = time.Second // exceeds the 0.5 s that a node waits for a slow peer
+	lookupTimeout   = time.Second // exceeds the 0.6 s that a node may wait for a slow peer
 	maxIdleConns    = 64          // per node
 	maxResponseSize = 1 << 20
 	maxErrorSize    = 256

@@ -28,6 +28,7 @@ type API struct {
 	bodyBytes   *auth.FairLimiter // bytes of their bodies
 	lookups     *auth.FairLimiter // concurrent /route requests
 	instances   instanceTable
+	engines     engineCache
 	eventHashes *eventHashIndex
 }
 
@@ -54,6 +55,11 @@ func New(
 			limiter: accounts.NewLimiter(maxInstances, auth.DefaultTenant),
 			log:     log,
 			all:     map[string]*registered{},
+		},
+		engines: engineCache{
+			locator: locator,
+			limiter: accounts.NewLimiter(maxEngineLists),
+			lists:   map[tenantModel]*engineList{},
 		},
 		eventHashes: newEventHashIndex(locator.Hierarchy, feed),
 	}

@@ -152,8 +152,10 @@ func (t *instanceTable) list(tenant string) (out []*instance) {
 	return out
 }
 
-// Sweep removes the HTTP registrations that have expired or whose credentials were revoked.
+// Sweep removes the HTTP registrations that have expired or whose credentials were revoked, and
+// the unused lists of peers' engines.
 func (api *API) Sweep(now time.Time) {
+	api.engines.sweep(now)
 	api.instances.removeIf("revoked", func(r *registered) bool { return api.accounts.Revoked(r.creds, r.caller) })
 	api.instances.removeIf("expired", func(r *registered) bool { return r.GetUrl() != "" && now.After(r.expires) })
 }
