@@ -35,7 +35,8 @@ removeAfterStop: ""
 
 # A CronJob that evens out the sessions in use, so that new and restarted servers get their share of the
 # conversations. It needs tls.operatorSecret. It plans nothing on a balanced cluster or during a drain.
-# Use it only with session routing, because each move pins its session.
+# Use it only behind a proxy that follows /route. llm-d evens out the load itself, and each move pins its
+# session for five minutes.
 rebalance:
   enabled: false
   schedule: "*/10 * * * *"

@@ -369,7 +369,8 @@ func newUndrain(out *cli.Output) *cobra.Command {
 		Short: "Return a draining or drained node to service",
 		Long: `Cancel any running drain of the node and return it to service. The node publishes its
 blocks again and accepts new sessions. Data that was already moved is not moved back, and
-conversations stay where they are, so follow this with "kvtier rebalance".`,
+conversations stay where they are. Unless your router balances them itself, as llm-d does,
+follow this with "kvtier rebalance".`,
 		Example: "  kvtier undrain gpu-7",
 		Args:    cli.OneArg("a node"),
 
