@@ -13,7 +13,12 @@ SYSTEMS = {
     "kvtier-ram": "kvtier, RAM only",
     "kvtier-disk": "kvtier, with disks",
 }
-ROUTERS = {"sticky": "Sticky", "scoring": "Scoring, as llm-d", "least-conn": "`least_conn`"}
+ROUTERS = {
+    "sticky": "Sticky",
+    "scoring": "Scoring, as llm-d",
+    "scoring-2": "Scoring, prefix weight 2",
+    "least-conn": "`least_conn`",
+}
 
 # Where a request can be until its first token.
 STAGES = {
@@ -57,6 +62,7 @@ FILE_JOB_RATE = 6 * GB
 # The weights of llm-d's scorers. A private cache does best with a higher weight for prefixes than llm-d's default.
 QUEUE_WEIGHT = KV_USAGE_WEIGHT = 2
 SHARED_PREFIX_WEIGHT, PRIVATE_PREFIX_WEIGHT = 3, 4
+LOW_PREFIX_WEIGHT = 2  # for "scoring-2", with which a longer queue alone outweighs a prefix
 
 
 @dataclass(frozen=True)

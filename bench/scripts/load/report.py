@@ -92,8 +92,12 @@ def agents_table(runs: Runs) -> str:
         mean = statistics.median(run["ttft_mean"] for run in seeds)
         computed = statistics.median(run["prefill_tokens"] / run["prompt_tokens"] for run in seeds)
         moved = statistics.median(run["moved_requests"] / run["requests"] for run in seeds)
-        rows.append([*titles, str(len(seeds)), p90, f"{mean:.1f}", f"{computed:.1%}", f"{moved:.0%}"])
-    return format_table(["Router", "Cache", "Seeds", "p90, s", "Mean, s", "Tokens computed", "Turns moved"], rows)
+        requests = statistics.median(run["requests"] for run in seeds)
+        rows.append(
+            [*titles, str(len(seeds)), p90, f"{mean:.1f}", f"{requests:.0f}", f"{computed:.1%}", f"{moved:.0%}"]
+        )
+    header = ["Router", "Cache", "Seeds", "p90, s", "Mean, s", "Requests", "Tokens computed", "Turns moved"]
+    return format_table(header, rows)
 
 
 def stages_table(runs: Runs) -> str:

@@ -6,7 +6,7 @@ import itertools
 import random
 from dataclasses import dataclass, field
 
-from load.cases import KV_USAGE_WEIGHT, QUEUE_WEIGHT
+from load.cases import KV_USAGE_WEIGHT, LOW_PREFIX_WEIGHT, QUEUE_WEIGHT
 
 
 @dataclass
@@ -26,9 +26,10 @@ class Router:
     """One of cases.ROUTERS. It breaks ties at random."""
 
     def __init__(self, name: str, engines: int, prefix_weight: float) -> None:
+        """prefix_weight is the cache's weight for the router "scoring"."""
         self.endpoints = [Endpoint() for _ in range(engines)]
         self._name = name
-        self._prefix_weight = prefix_weight
+        self._prefix_weight = LOW_PREFIX_WEIGHT if name == "scoring-2" else prefix_weight
         self._rng = random.Random(1)
 
     def choose(self, home: int, blocks: list[int]) -> int:

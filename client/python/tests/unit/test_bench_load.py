@@ -81,7 +81,7 @@ def test_scoring_router_weighs_the_prefix_against_the_load(
 def test_agents_table_has_the_median_and_range_of_the_seeds() -> None:
     run = {"ttft_mean": 1, "prefill_tokens": 4, "prompt_tokens": 100, "moved_requests": 1, "requests": 10}
     runs = {"agents-scoring-fast-links/kvtier-disk": [run | {"ttft_p90": p90} for p90 in (6, 3, 4)]}
-    assert "| kvtier, 50 GB/s links | 3 | 4.0 (3.0–6.0) | 1.0 | 4.0% | 10% |" in report.agents_table(runs)
+    assert "| kvtier, 50 GB/s links | 3 | 4.0 (3.0–6.0) | 1.0 | 10 | 4.0% | 10% |" in report.agents_table(runs)
 
 
 @pytest.mark.parametrize(
