@@ -19,7 +19,7 @@ With hits, the reference is HiCache with everything in its host cache. These dif
   and a long prompt that waits for a load instead is ranked last from then on. That pass's requests are not compared.
 - LoRA magnifies the step that a load takes, because an adapter keeps its slot for as long as one of its requests runs.
   If a hit ends a step later, or a request that ranks higher claims the slot during the load, whole adapters change
-  places. So only the requests of the same adapter are compared.
+  places. In that case, the requests of each adapter must still keep their order.
 """
 
 from __future__ import annotations
@@ -199,10 +199,15 @@ def test_hits_are_served_in_nearly_the_order_of_hicache(seed: int) -> None:
         want, got = (sglang_engine.forked(run, node, cache) for cache in ("write_through", "kvtier"))
 
     position = {request: index for index, request in enumerate(got.order)}
+
+    def share_swapped(pairs: list[tuple[int, int]]) -> float:
+        return sum(position[first] > position[second] for first, second in pairs) / len(pairs)
+
     unranked_requests = len(want.batches[0]) if scenario.policy == "hrrn" else 0
-    order = want.order[unranked_requests:]
-    pairs = [(a, b) for a, b in itertools.combinations(order, 2) if want.adapters[a] == want.adapters[b]]
-    swapped_share = sum(position[first] > position[second] for first, second in pairs) / len(pairs)
+    pairs = list(itertools.combinations(want.order[unranked_requests:], 2))
+    swapped_share = share_swapped(pairs)
+    if swapped_share > MAX_SWAPPED_SHARE and scenario.has_lora:
+        swapped_share = share_swapped([(a, b) for a, b in pairs if want.adapters[a] == want.adapters[b]])
     passes = len(got.batches) / len(want.batches)
     print(f"swapped: {swapped_share:.0%}; passes: {passes:.2f}; prefill: {got.computed / want.computed:.2f}")
 
