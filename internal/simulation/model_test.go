@@ -153,6 +153,8 @@ type session struct {
 	owners map[*machine]bool
 	// copies is from the latest record that has all acknowledged hashes; nil until a replica shows one.
 	copies *hashCopies
+	// unreplacedBackup has been drained and stopped since then, while no node in service could take over its copy.
+	unreplacedBackup *machine
 }
 
 // hashCopies is what one version of a session's record says about its hashes.
