@@ -135,10 +135,10 @@ linters:
             - "!$test"
             - "!${base-path}/bench/**"
             - "!${base-path}/cmd/**"
-            - "!${base-path}/internal/demo/**"
-            - "!${base-path}/internal/harness/**"
+            - "!${base-path}/tools/demo/**"
+            - "!${base-path}/tools/harness/**"
           deny:
-            - pkg: github.com/kvtier/kvtier/internal/harness
+            - pkg: github.com/kvtier/kvtier/tools/harness
               desc: the harness drives nodes from outside
         failpoints:
           files:

@@ -10,8 +10,8 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
-	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/tools/harness/report"
 )
 
 // DeviceConfig configures Device.

@@ -7,5 +7,5 @@
 // Benchmarks run daemons as child processes, and stop them and remove their files even if the
 // context is canceled. Types are not safe for concurrent use unless documented otherwise.
 //
-// Package baseline has the reference measurements, and internal/harness runs the nodes and their load.
+// Package baseline has the reference measurements, and tools/harness runs the nodes and their load.
 package bench

@@ -6,10 +6,10 @@ import (
 	"fmt"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/report"
-	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/report"
+	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
 // This file is "kvtier-bench remote" between two machines, each of which runs one node of a temporary cluster.

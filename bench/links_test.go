@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/tools/harness"
 )
 
 // Real nodes find each other's links, and a fetch misses nothing when one is cut.

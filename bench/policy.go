@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/kvtier/kvtier/internal/harness/replay"
-	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/tier/policy/sim"
+	"github.com/kvtier/kvtier/tools/harness/replay"
+	"github.com/kvtier/kvtier/tools/harness/report"
 )
 
 // PolicyConfig configures "kvtier-bench policy".

@@ -11,9 +11,9 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/internal/demo"
-	"github.com/kvtier/kvtier/internal/harness/replay"
-	"github.com/kvtier/kvtier/internal/harness/report"
+	"github.com/kvtier/kvtier/tools/demo"
+	"github.com/kvtier/kvtier/tools/harness/replay"
+	"github.com/kvtier/kvtier/tools/harness/report"
 )
 
 var rewrite = flag.Bool("rewrite", false, "regenerate testdata/keys")

@@ -6,8 +6,8 @@ import (
 	"os/exec"
 
 	"github.com/kvtier/kvtier/bench/baseline"
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/report"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/report"
 )
 
 // limitedRate is low enough that the network, not the CPU, is the bottleneck.

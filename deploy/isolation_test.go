@@ -21,8 +21,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/tools/harness"
 )
 
 // A kubelet changes sysctls, mounts and cgroups. Each test therefore runs a second copy of itself as

@@ -19,7 +19,7 @@ PYTEST      := $(WITH_STUB) $(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= \
 # The tag "invariants" turns assertions on, so most packages are compiled again after "make build", and compiling
 # takes longer than their tests. It is 40% faster without inlining and debug information. Packages with hot loops or
 # allocation budgets keep inlining. The last matching pattern applies.
-NOT_INLINED  := bench/... cmd/... internal/capacity internal/demo internal/harness/... server/...
+NOT_INLINED  := bench/... cmd/... tools/capacity tools/demo tools/harness/... server/...
 INLINED      := client/... tier/... server/attach server/api/rpc \
 	$(addprefix server/cluster/,directory/state runs transport)
 FAST_COMPILE := $(NOT_INLINED:%=-gcflags='./%=-dwarf=false -l') $(INLINED:%=-gcflags=./%=-dwarf=false)

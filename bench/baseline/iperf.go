@@ -8,8 +8,8 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/loopback"
+	"github.com/kvtier/kvtier/tools/harness"
 )
 
 // iperfSeconds is the duration of one iperf3 run.

@@ -22,7 +22,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
@@ -34,6 +33,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/tools/harness"
 )
 
 var catchUpDivisor = flag.Int("catch-up-divisor", 8, "the least divisor of TestCatchUp, which runs two replicas")

@@ -18,8 +18,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	harness "github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/testutil"
+	harness "github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 var (

@@ -13,12 +13,12 @@ import (
 
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/atomicfile"
-	"github.com/kvtier/kvtier/internal/capacity"
-	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
+	"github.com/kvtier/kvtier/tools/capacity"
+	"github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 // defaultBytesPerToken is the KV cache size of one token for Llama 70B in bfloat16.

@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/cmd/internal/cli"
-	"github.com/kvtier/kvtier/internal/demo"
-	"github.com/kvtier/kvtier/internal/harness/replay"
+	"github.com/kvtier/kvtier/tools/demo"
+	"github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 func newDemo(out *cli.Output, stderr io.Writer) *cobra.Command {

@@ -7,11 +7,11 @@ import (
 	"math"
 	"testing"
 
-	"github.com/kvtier/kvtier/internal/capacity"
-	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
+	"github.com/kvtier/kvtier/tools/capacity"
+	"github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 // The capacity planner's predicted hit rate matches that of a real node replaying the same trace.

@@ -12,10 +12,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/internal/demo"
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/tools/demo"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 // clusterTempDir returns a directory whose path is short enough for Unix sockets.

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/replay"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 // testDiskBytes is just enough for a node's NVMe tier and Raft log.

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/internal/demo"
-	"github.com/kvtier/kvtier/internal/harness/replay"
+	"github.com/kvtier/kvtier/tools/demo"
+	"github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 // smallReplayArgs runs a scaled-down replay with 4 KiB pages.

@@ -10,10 +10,10 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
 // undrain returns node to service through the admin API of node via, retrying until it succeeds.

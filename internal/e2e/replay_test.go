@@ -11,9 +11,9 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 // smallReplay returns a scaled-down replay with 4 KiB pages.

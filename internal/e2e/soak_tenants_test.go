@@ -19,9 +19,9 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
 const (

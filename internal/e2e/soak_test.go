@@ -18,10 +18,10 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/replay"
-	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/replay"
+	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
 // survivorNode is the node that the soak test never kills, so that its leaks accumulate.

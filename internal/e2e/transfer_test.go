@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/tools/harness"
 )
 
 func TestTransferWorkloads(t *testing.T) {

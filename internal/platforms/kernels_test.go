@@ -12,10 +12,10 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/tools/harness"
 )
 
 // TestKernels runs the tests below on each platform.

@@ -13,9 +13,9 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
 // This file holds the helpers of the tests that run in the guest.

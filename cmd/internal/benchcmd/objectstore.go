@@ -6,7 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/internal/harness/report"
+	"github.com/kvtier/kvtier/tools/harness/report"
 )
 
 func objectStoreBenchmark(tempDir *string) benchmark {

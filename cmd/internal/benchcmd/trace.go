@@ -7,7 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/cmd/internal/cli"
-	"github.com/kvtier/kvtier/internal/harness/replay"
+	"github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 // newTrace returns the hidden command from which "make bench-cluster" reads its requests.

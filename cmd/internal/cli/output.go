@@ -14,8 +14,8 @@ import (
 	"google.golang.org/protobuf/proto"
 	"sigs.k8s.io/yaml"
 
-	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/proto/wire"
+	"github.com/kvtier/kvtier/tools/harness/report"
 )
 
 // Format is the value of the --output flag.

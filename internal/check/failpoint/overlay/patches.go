@@ -12,7 +12,7 @@ type patch struct {
 var patches = []patch{
 	{
 		// Attention reads one page in place of another.
-		file:        "internal/harness/workload/decode.go",
+		file:        "tools/harness/workload/decode.go",
 		anchor:      "a.Q =",
 		replacement: `if failpoint.On("wrong-block-table") && rows > 1 { a.Table[0] = a.Table[1] }; $0`,
 	},

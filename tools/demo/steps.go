@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kvtier/kvtier/internal/harness/replay"
-	"github.com/kvtier/kvtier/internal/harness/workload"
+	"github.com/kvtier/kvtier/tools/harness/replay"
+	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
 // The texts in this file are broken by hand to fit 80 columns. The README quotes some of them.

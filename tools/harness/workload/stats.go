@@ -5,7 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/kvtier/kvtier/internal/harness/report"
+	"github.com/kvtier/kvtier/tools/harness/report"
 )
 
 // maxErrors limits the error messages kept for a report.

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/internal/harness/replay"
+	"github.com/kvtier/kvtier/tools/harness/replay"
 )
 
 // figures is what the cluster demo observes.

@@ -5,10 +5,10 @@ import (
 	"fmt"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness/report"
-	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/tier/policy/sim"
+	"github.com/kvtier/kvtier/tools/harness/report"
+	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
 // TierHits counts blocks by the tier they were served from.

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
 // liveModel describes the simulated traffic of one model. Pages are far smaller than the real model's.

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tools/harness"
 )
 
 // Request timeouts. Exceeding one counts as a miss or a failed request.

@@ -6,10 +6,10 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/replay"
-	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/tier/policy/sim"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/replay"
+	"github.com/kvtier/kvtier/tools/harness/report"
 )
 
 // All replayed blocks fit in the NVMe tier, while RAM is small enough that many hits come from NVMe.

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tools/harness"
 )
 
 // ConvergeTimeout limits waits for the nodes of a cluster to agree.

@@ -5,9 +5,9 @@ import (
 	"fmt"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/harness"
-	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tools/harness"
+	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
 // promptPages is the length of the prompt that visits every tier. A block has one page in the demo.

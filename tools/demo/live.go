@@ -12,9 +12,9 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/server/api/console"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/tools/harness"
 )
 
 // Sizes of a node in the live demo. The conversations outgrow them, so that blocks are evicted.
