@@ -10,7 +10,7 @@ SCALE        ?= 1
 SCALE_PHASES ?= Node Directory CatchUp
 
 bench-scale: ## Measure the metadata of a full-size node and of a 64-node directory (needs 16 GiB)
-	$(GO) run ./internal/check/failpoint/overlay -hollow bin/hollow
+	$(GO) run ./test/overlay -hollow bin/hollow
 	$(GO) build -ldflags '-s -w' -overlay bin/hollow/overlay.json -o bin/hollow/ ./cmd/kvtier
 	$(GO_TEST) -c -tags scale -overlay bin/hollow/overlay.json -o bin/hollow/ ./bench/scale
 	for phase in $(SCALE_PHASES); do KVTIER_HOLLOW_BIN="$(CURDIR)/bin/hollow/kvtier" bin/hollow/scale.test \
@@ -46,7 +46,7 @@ bench-cluster-check: build $(PINNED)/ready ## Check the prefill and disk writes 
 	$(BENCH_PINNED) -m cluster --check
 
 bench-load: build $(ENGINES)/ready $(PLOTS)/ready ## Measure the time to first token under load, with simulated GPUs, disks and links (20 minutes)
-	$(GO) run ./internal/check/failpoint/overlay -throttled bin/throttled
+	$(GO) run ./test/overlay -throttled bin/throttled
 	$(GO) build -ldflags '$(LDFLAGS)' -overlay bin/throttled/overlay.json -o bin/throttled/ ./cmd/kvtier
 	$(BENCH_ENGINES) -m load --engine vllm --json $(RESULTS)/load.json $(BENCHFLAGS); status=$$?; \
 		$(BENCH_SGLANG) -m load --engine sglang --json $(RESULTS)/load.json $(BENCHFLAGS) || status=$$?; \
@@ -69,14 +69,14 @@ GO_STUDIES := $(GO_STUDIES)|HitRateMatchesTheSimulator|PartialBlocksDoNotHarm|Pr
 bench-studies: build $(PINNED)/ready ## Run every case of the studies of hit rates, and check their bounds (needs the public traces)
 	@! .ci/lacking $@ | sed 's/^/$@ needs /' | grep .
 	STUDIES=1 $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 2h -v -run '$(GO_STUDIES)' $(TESTFLAGS) \
-		./tier ./server/cluster ./internal/e2e
+		./tier ./server/cluster ./test/e2e
 	$(call wheel-pytest,$(PINNED)) -s -m '' $(call engine-tests,engine_vllm_hybrid_prefill.py)
 	$(call wheel-pytest,$(PINNED)) -s -m '' $(call engine-tests,engine_vllm_capacity.py)
 
 SESSIONS ?= 10000
 
 bench-abandoned: build ## Plan a rebalance and drain a node among SESSIONS finished conversations of 128k tokens (needs 10 GB of disk)
-	KVTIER_ABANDONED=$(SESSIONS) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 1h -v -run TestAbandonedSessions ./internal/e2e
+	KVTIER_ABANDONED=$(SESSIONS) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 1h -v -run TestAbandonedSessions ./test/e2e
 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py

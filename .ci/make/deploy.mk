@@ -26,7 +26,7 @@ kubernetes-upgrade-builds: build
 	else \
 		cp -r deploy/helm/kvtier $(K8S_UPGRADE)/chart && \
 		cp bin/kvtier $(K8S_UPGRADE)/older && \
-		$(GO) run ./internal/check/failpoint/overlay -next $(K8S_UPGRADE)/source && \
+		$(GO) run ./test/overlay -next $(K8S_UPGRADE)/source && \
 		$(GO) $(UPGRADE_BUILD) -overlay $(K8S_UPGRADE)/source/overlay.json -o $(K8S_UPGRADE)/newer ./cmd/kvtier; fi
 	rm -rf $(K8S_UPGRADE)/source
 
@@ -55,8 +55,8 @@ guest-6.12-arm64-16k := trixie arm64 linux-image-arm64-16k
 test-platforms: $(GUEST_KERNELS:%=$(GUESTS)/%/ready) ## Test on other kernels, on arm64 and across a power cut, in qemu
 	for arch in amd64 arm64; do \
 		GOARCH=$$arch $(GO) build -ldflags '$(LDFLAGS)' -o $(GUESTS)/$$arch/kvtier ./cmd/kvtier && \
-		GOARCH=$$arch $(GO_TEST) -c -tags platforms -ldflags '-s -w' -o $(GUESTS)/$$arch/ ./internal/platforms || exit 1; done
-	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
+		GOARCH=$$arch $(GO_TEST) -c -tags platforms -ldflags '-s -w' -o $(GUESTS)/$$arch/ ./test/platforms || exit 1; done
+	$(GO) run ./test/overlay bin/failpoints
 	GOARCH=amd64 $(GO) build $(FAILPOINT_FLAGS) -ldflags '-s -w' -o $(GUESTS)/amd64/kvtier-failpoints ./cmd/kvtier
 	PATH="$$PATH:/usr/sbin" KVTIER_GUESTS="$(CURDIR)/$(GUESTS)" \
-		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./internal/platforms
+		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./test/platforms

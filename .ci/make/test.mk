@@ -72,10 +72,10 @@ test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(NGINX)
 
 # Negative controls: inject bugs through a build overlay and check that the tests detect them.
 FAILPOINT_FLAGS := -tags e2e,failpoint -overlay bin/failpoints/overlay.json
-FAILPOINT_PKGS   = $(sort $(dir $(shell find ./internal ./server ./tier -name failpoint_test.go)))
+FAILPOINT_PKGS   = $(sort $(dir $(shell find ./server ./test ./tier ./tools -name failpoint_test.go)))
 
 test-failpoints:
-	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
+	$(GO) run ./test/overlay bin/failpoints
 	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/ ./cmd/kvtier ./cmd/kvtier-bench
 	KVTIER_BIN="$(CURDIR)/bin/failpoints/kvtier" $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
 		-run Failpoint $(TESTFLAGS) $(FAILPOINT_PKGS)
@@ -87,9 +87,9 @@ SCENARIO  ?= random
 BUG       ?=
 
 simulator:
-	$(GO) run ./internal/check/failpoint/overlay -simulation bin/simulation
+	$(GO) run ./test/overlay -simulation bin/simulation
 	$(GO_TEST) -c -tags simulation,invariants -overlay bin/simulation/overlay.json \
-		-ldflags -w -o $(SIMULATOR) ./internal/simulation
+		-ldflags -w -o $(SIMULATOR) ./test/simulation
 
 simulate: simulator ## Run whole clusters under random operations and faults, in fake time, from SEEDS
 	$(SIMULATOR) -test.v -test.run '^TestSeeds$$' -seeds '$(SEEDS)' -scenario '$(SCENARIO)' -bug '$(BUG)'
@@ -122,10 +122,10 @@ test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous relea
 	rm -rf $(UPGRADE)/source
 	cp -r client/python/src $(UPGRADE)/python-current
 	$(GO) $(UPGRADE_BUILD) -tags invariants -o $(UPGRADE)/current ./cmd/kvtier
-	$(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE)
+	$(GO) run ./test/overlay -next $(UPGRADE)
 	$(GO) $(UPGRADE_BUILD) -tags invariants -overlay $(UPGRADE)/overlay.json -o $(UPGRADE)/next ./cmd/kvtier
 	KVTIER_BIN=$(UPGRADE)/current KVTIER_UPGRADE=$(UPGRADE) KVTIER_PYTHON="$(CURDIR)/$(PYENV)/bin/python" \
-		$(GO_TEST) -tags e2e,upgrade,invariants -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./internal/e2e
+		$(GO_TEST) -tags e2e,upgrade,invariants -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./test/e2e
 
 # Installs the client alone, and then the wheel with the command, in a clean environment with only their
 # declared dependencies.
@@ -147,7 +147,7 @@ SOAK ?= 20m
 soak: build-invariants ## Run a cluster under kills, pauses and partitions, and report its resource use over time
 	@! .ci/lacking $@ | sed 's/^/$@ needs /' | grep .
 	KVTIER_SOAK=$(SOAK) $(WITH_CHECKED_DAEMON) \
-		$(GO_TEST) -tags e2e,invariants -count=1 -timeout 24h -v -run TestSoak ./internal/e2e
+		$(GO_TEST) -tags e2e,invariants -count=1 -timeout 24h -v -run TestSoak ./test/e2e
 
 SEED   ?= 0
 ROUNDS ?= 200

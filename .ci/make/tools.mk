@@ -95,7 +95,7 @@ $(K8S_ROOTS)/ready: deploy/testdata/fetch-roots.sh client/python/pyproject.toml 
 
 GUEST_DEBS := qemu-system-x86 qemu-system-arm cpio kmod xz-utils e2fsprogs xfsprogs debian-archive-keyring
 
-$(GUESTS)/%/ready: internal/platforms/testdata/fetch-guest.sh
+$(GUESTS)/%/ready: test/platforms/testdata/fetch-guest.sh
 	.ci/need-packages $(GUEST_DEBS)
 	$< $(@D) $(guest-$*)
 	touch $@

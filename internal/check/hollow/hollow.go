@@ -1,5 +1,5 @@
 // Package hollow supports a build of the daemon that moves no page bytes, so that a small machine can
-// hold the metadata of a large one. Only the patches in internal/check/failpoint/overlay call it, and a
+// hold the metadata of a large one. Only the patches in test/overlay call it, and a
 // released binary does not contain it.
 package hollow
 

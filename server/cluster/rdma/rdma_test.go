@@ -10,7 +10,7 @@ import (
 	"unsafe"
 )
 
-// The tests that need a device are in internal/platforms.
+// The tests that need a device are in test/platforms.
 
 // The numbers are what a C compiler gives for <infiniband/verbs.h>.
 func TestLayouts(t *testing.T) {

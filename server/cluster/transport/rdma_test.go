@@ -18,7 +18,7 @@ import (
 )
 
 // These tests use a simulated fabric, whose reads land as late as the contract of rdma.QueuePair allows.
-// internal/platforms tests real queue pairs.
+// test/platforms tests real queue pairs.
 
 // fabricFault is how a fakeFabric misbehaves.
 type fabricFault int

@@ -10,7 +10,7 @@ import (
 // A refactoring that removes an anchor should fail "make test", not only the slower e2e suite.
 func TestPatchesApply(t *testing.T) {
 	sources, err := applyPatches(
-		"../../../..",
+		"../..",
 		slices.Concat(patches, hollowPatches, scalePatches, loadPatches, nextPatches, simulationPatches, plantedBugs),
 	)
 	if err != nil {

@@ -68,7 +68,7 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// plantedBug is a failpoint of internal/check/failpoint/overlay, with the scenario and the check that catch it.
+// plantedBug is a failpoint of test/overlay, with the scenario and the check that catch it.
 type plantedBug struct{ bug, scenario, check string }
 
 var plantedBugs = []plantedBug{

@@ -1,7 +1,7 @@
 // Command overlay writes copies of the sources with failpoints injected, and an overlay.json for
 // the go command's -overlay flag. Run it from the repository root:
 //
-//	go run ./internal/check/failpoint/overlay [-hollow | -throttled | -next | -simulation] OUTPUT_DIR
+//	go run ./test/overlay [-hollow | -throttled | -next | -simulation] OUTPUT_DIR
 package main
 
 import (

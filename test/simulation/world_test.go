@@ -22,7 +22,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 )
 
-// The overlay defines these variables; see internal/check/failpoint/overlay/simulation.go.
+// The overlay defines these variables; see test/overlay/simulation.go.
 var (
 	//go:linkname randomState runtime.simulationState
 	randomState uint64
