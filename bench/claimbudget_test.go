@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/claimset"
 	"github.com/kvtier/kvtier/server/cluster/runs"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // storeChain returns a client and a request for a stored chain of the given length.

@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier/hbm"
 	"github.com/kvtier/kvtier/tier/ram"

@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // auditor checks that operations add records to the audit log.

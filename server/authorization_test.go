@@ -32,7 +32,7 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/api/console"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // This file checks authorization exhaustively. It finds every RPC by protobuf reflection, and every

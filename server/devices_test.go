@@ -17,7 +17,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier/storage"
 )

@@ -10,7 +10,7 @@ import (
 	"github.com/prometheus/procfs"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/server/node/disks"
+	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/storage"

@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster/member"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 

@@ -14,8 +14,8 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/dialback"
 	"github.com/kvtier/kvtier/server/cluster/discovery"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 const (

@@ -20,9 +20,9 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/discovery"
 	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/internal/loglimit"
-	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/datadir"
 )
 
 const (

@@ -15,8 +15,8 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/auth/admission"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/sockets"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/sockets"
 )
 
 // Limits on unauthenticated connections. Together they keep the memory of those connections to

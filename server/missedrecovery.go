@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/discovery"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 const recoveryCheckInterval = 5 * time.Second

@@ -17,7 +17,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
-	"github.com/kvtier/kvtier/server/node/disks"
+	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/testutil"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // The prompts need twice the node's space, and are written before any poll interval ends.

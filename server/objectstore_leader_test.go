@@ -6,7 +6,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // The leader has never reached the store. It keeps leading while it is the only voter.

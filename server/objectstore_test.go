@@ -30,7 +30,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/runs"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/server/servertest"
 )

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/server"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 

@@ -9,7 +9,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // A full node spills to a node without engines, and status and explain say so.

@@ -20,8 +20,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
-	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 

@@ -13,7 +13,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/cluster/directory"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // threeNodeCluster is a cluster of three Raft voters, each of which has its own blocks on disk.

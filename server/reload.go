@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/server/api/metrics"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
 )
 

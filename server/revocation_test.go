@@ -12,7 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 

@@ -9,7 +9,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/kvtier/kvtier/server/node/sockets"
+	"github.com/kvtier/kvtier/server/sockets"
 )
 
 const socketCheckInterval = time.Second

@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 

@@ -13,8 +13,8 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/node/datadir"
-	"github.com/kvtier/kvtier/server/node/purge"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/purge"
 )
 
 const (

@@ -32,7 +32,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/runs"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/tools/harness"
 )
 

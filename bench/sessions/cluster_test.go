@@ -24,7 +24,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 	"github.com/kvtier/kvtier/server/sessions/placement"

@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/units"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 	"github.com/kvtier/kvtier/tools/capacity"

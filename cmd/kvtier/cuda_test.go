@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/testutil"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // Covers the stub CUDA driver, a missing driver and a broken one.

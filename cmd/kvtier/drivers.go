@@ -14,8 +14,8 @@ import (
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
-	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/disks"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/tier/hbm"
 	"github.com/kvtier/kvtier/tier/ram"
 )

@@ -24,7 +24,7 @@ import (
 	"github.com/kvtier/kvtier/server/api/metrics"
 	"github.com/kvtier/kvtier/server/api/rpc"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // TestReferenceDocs keeps the generated pages of docs/reference in sync with the code.

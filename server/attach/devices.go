@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/storage"
 )

@@ -22,8 +22,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/internal/loglimit"
-	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier"
 )
 

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // stagingRAM has 1 MiB of shared staging, and a number of extra shares.

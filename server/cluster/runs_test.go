@@ -9,7 +9,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 	"github.com/kvtier/kvtier/tier/tiertest"

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/aliases"
+	"github.com/kvtier/kvtier/server/aliases"
 )
 
 // A purge of aliases.SharedPath must cover every model at that path. The bucket outlives the nodes that know those

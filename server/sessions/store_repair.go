@@ -10,7 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 

@@ -54,7 +54,7 @@ var loadPatches = []patch{
 	{"tier/writeback.go", "maxBatchBytes  =", scaled},
 	{"tier/nvme/pacer.go", "bytesPerWrite =", scaled},
 	{"tier/nvme/pacer.go", "writeChunkBytes =", scaled},
-	{"server/node/config/links.go", "BytesPerPeer() int64 {\n\treturn", scaled},
+	{"server/config/links.go", "BytesPerPeer() int64 {\n\treturn", scaled},
 	{"server/cluster/pool.go", "maxSpillBytes  =", scaled},
 	{"server/cluster/transport/config.go", "defaultPeerBytes := max(", scaled},
 	{"server/cluster/transport/frame.go", "framePageBytes        =", scaled},

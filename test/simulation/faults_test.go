@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 )
 

@@ -25,7 +25,7 @@ import (
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/api/metrics"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/server/servertest"
 )

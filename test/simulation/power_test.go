@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/internal/check/failpoint"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 // syncedFiles holds each file's contents at its last sync, by inode. Names are always durable. Cache disks are left

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/server"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 // This file has the scenarios in which servers, voters or the whole quorum are lost.

@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tools/harness"
 	"github.com/kvtier/kvtier/tools/harness/report"
 )

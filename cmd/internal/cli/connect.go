@@ -21,7 +21,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // endpointTimeout is how long one of several endpoints has to respond before the next is tried.

@@ -7,7 +7,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // usageColumns is the width at which the help of a flag wraps.

@@ -10,9 +10,9 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/aliases"
 	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/node/aliases"
 )
 
 // Purge invalidates the cached pages of the selected namespaces on all nodes. It fails if the

@@ -6,7 +6,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/node/tracerecord"
+	"github.com/kvtier/kvtier/server/tracerecord"
 )
 
 // RecordTrace streams an anonymized trace of the requests that engines look up on all nodes.

@@ -14,12 +14,12 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/aliases"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/topology"
-	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/tier"
 )
 

@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/aliases"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/node/aliases"
 )
 
 // AliasesOf returns the other names of the model of ns, whose ID is id, that any node has recorded.

@@ -25,7 +25,7 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/transport"
-	"github.com/kvtier/kvtier/server/node/disks"
+	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/sessions/drainrebalance"

@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/node/aliases"
+	"github.com/kvtier/kvtier/server/aliases"
 	"github.com/kvtier/kvtier/tier"
 )
 

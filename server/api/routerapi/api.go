@@ -13,7 +13,7 @@ import (
 	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/node/changefeed"
+	"github.com/kvtier/kvtier/server/changefeed"
 	"github.com/kvtier/kvtier/server/sessions"
 )
 

@@ -9,7 +9,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/node/changefeed"
+	"github.com/kvtier/kvtier/server/changefeed"
 	"github.com/kvtier/kvtier/tier"
 )
 

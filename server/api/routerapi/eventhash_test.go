@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/changefeed"
+	"github.com/kvtier/kvtier/server/changefeed"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
 	"github.com/kvtier/kvtier/tier/tiertest"

@@ -28,7 +28,7 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/auth/admission"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
 	"github.com/kvtier/kvtier/tier/tiertest"

@@ -19,9 +19,9 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/auth/admission"
-	"github.com/kvtier/kvtier/server/node/datadir"
-	"github.com/kvtier/kvtier/server/node/tracerecord"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/server/tracerecord"
 	"github.com/kvtier/kvtier/tier"
 )
 

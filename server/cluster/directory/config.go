@@ -17,8 +17,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/topology"
-	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 // Peers provides the directory with connections and membership. It must be safe for concurrent use.

@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // Recovery describes the state that a recovered cluster starts with.

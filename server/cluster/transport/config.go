@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // Config configures a Transport. Zero values select the defaults.

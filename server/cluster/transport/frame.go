@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // This file defines the frames of bulk and control connections. A frame is a 40-byte header

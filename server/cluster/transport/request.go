@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // PageRequest lists pages of one namespace with their expected lengths. Pages are numbered by

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/units"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // This file names the settings that cap a large server, and that the node cannot safely raise by itself.

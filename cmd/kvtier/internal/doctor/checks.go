@@ -16,9 +16,9 @@ import (
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/runs"
-	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/datadir"
-	"github.com/kvtier/kvtier/server/node/disks"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/tier"
 )
 

@@ -19,7 +19,7 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
 	"github.com/kvtier/kvtier/internal/units"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 func alwaysFalse() bool { return false }

@@ -15,7 +15,7 @@ import (
 	hostdevice "github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier/storage"
 )
 

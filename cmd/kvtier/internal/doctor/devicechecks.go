@@ -13,7 +13,7 @@ import (
 	"github.com/kvtier/kvtier/gpu/cuda"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // requiresCUDA reports whether the node cannot start without a CUDA device.

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 )

@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/objectstore/bucket/s3test"
 )
 

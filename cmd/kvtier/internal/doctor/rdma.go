@@ -12,7 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // checkRDMA checks the library, that each address for pages has an active port with a GID, and that the RAM

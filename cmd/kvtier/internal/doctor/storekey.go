@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 )

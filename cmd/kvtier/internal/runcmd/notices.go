@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/procfs"
 
 	"github.com/kvtier/kvtier/internal/unixsock"
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // explainCommand prints what the command line already shows about missing hits. The summary would come too late,

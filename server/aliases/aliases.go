@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 // maxModels limits the models with aliases per tenant. The one that changed longest ago is forgotten.

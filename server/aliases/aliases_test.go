@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 func TestAliasesSurviveARestartWithoutAWarning(t *testing.T) {

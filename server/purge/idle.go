@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/tier/nvme"
 )
 

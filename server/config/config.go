@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 )

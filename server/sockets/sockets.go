@@ -10,7 +10,7 @@ import (
 	"path/filepath"
 
 	"github.com/kvtier/kvtier/internal/unixsock"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 // Mode lets the owner and the group use a socket.

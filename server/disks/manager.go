@@ -11,7 +11,7 @@ import (
 	"log/slog"
 	"sync"
 
-	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/storage"

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 // This file chooses the addresses that a node advertises to other nodes and to clients.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 // writeConfig writes a temporary configuration file and returns its path.

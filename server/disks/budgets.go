@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
-	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/tier/writebudget"
 )
 

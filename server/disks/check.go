@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/tier/nvme"
 )
 
