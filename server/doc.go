@@ -6,7 +6,7 @@
 //	rpc, admin, routerapi, metrics    gRPC and HTTP APIs
 //	attach                            local engines, their leases and their staging memory
 //	locate                            which nodes hold a prefix
-//	sessions, drainrebalance          session ownership, migration, drain and rebalance
+//	sessions, drain                   session ownership, migration, drain and rebalance
 //	cluster                           membership, block locations and remote reads
 //	directory, transport, peer        Raft, bulk page transfer and the peer port
 //	config, datadir, auth             settings, persistent identity and credentials

@@ -38,7 +38,7 @@ import (
 //
 // # Drain
 //
-// The sender lists its blocks, best first (DrainOffer, called by package drainrebalance). The
+// The sender lists its blocks, best first (DrainOffer, called by package drain). The
 // receiver first promises those that it has, in any level. It then evicts blocks of less worth for
 // the others, up to the first one for which it finds none (AdmitDrain), reads their pages, and
 // promises them too. These promises may be for copies in RAM, so the sender waits for the

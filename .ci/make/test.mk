@@ -49,7 +49,7 @@ test-as-stranger: build ## Run demo and test without privileges, behind a dead p
 # Packages that simulate clusters in fake time therefore run on one CPU.
 RACE_TEST      := $(WITH_STUB) CGO_ENABLED=1 $(GO_TEST) -race -tags pebblegozstd
 RACE_FLAGS     ?= -short -timeout 20m
-FAKE_TIME_PKGS := /server/(cluster(/(directory|member|peer|transport))?|sessions(/drainrebalance)?)$$
+FAKE_TIME_PKGS := /server/(cluster(/(directory|member|peer|transport))?|sessions|drain)$$
 
 # The daemons that the long tests start have assertions too.
 WITH_CHECKED_DAEMON := KVTIER_BIN="$(CURDIR)/bin/invariants/kvtier"

@@ -25,8 +25,8 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/drain"
 	"github.com/kvtier/kvtier/server/sessions"
-	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -60,7 +60,7 @@ type server struct {
 	fs    *vfs.MemFS // survives restarts
 
 	sessions *sessions.Service
-	plans    *drainrebalance.Runner
+	plans    *drain.Runner
 	router   *router
 	engine   *engine // nil while it is stopped
 }
@@ -98,8 +98,8 @@ func (s *server) newServices(cfg *cluster.Config) ([]clustertest.Service, func()
 		s.fleet.T.Fatal(err)
 	}
 	s.sessions = sessions.New(sessions.Config{Self: s.ID, Store: store, Logger: cfg.Logger})
-	s.plans = drainrebalance.New(
-		drainrebalance.Config{Self: s.ID, Sessions: s.sessions, Logger: cfg.Logger, Tiers: s.tierBytes},
+	s.plans = drain.New(
+		drain.Config{Self: s.ID, Sessions: s.sessions, Logger: cfg.Logger, Tiers: s.tierBytes},
 	)
 	s.router = &router{PeerServiceServer: cfg.PeerService, locator: locate.Locator{NodeID: s.ID, NodeName: cfg.Name}}
 	cfg.PeerService = s.plans.PeerService(s.sessions.PeerService(s.router))
@@ -256,7 +256,7 @@ func (f *fleet) rebalance() {
 }
 
 // awaitPlan ends the test unless a plan succeeds.
-func (f *fleet) awaitPlan(plans *drainrebalance.Runner, id []byte) {
+func (f *fleet) awaitPlan(plans *drain.Runner, id []byte) {
 	var plan *dirstate.Plan
 	f.Eventually(planTimeout, "the plan to end", func() bool {
 		status, err := plans.Status(f.T.Context(), id)

@@ -58,7 +58,7 @@ var patches = []patch{
 	},
 	{
 		// A drain reports success without copying any block.
-		file:   "server/sessions/drainrebalance/evacuate.go",
+		file:   "server/drain/evacuate.go",
 		anchor: "func (e *evacuation) run(ctx context.Context) {",
 		replacement: `$0
 			if failpoint.On("skip-drain-copy") {

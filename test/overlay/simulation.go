@@ -224,7 +224,7 @@ var plantedBugs = []patch{
 		replacement: `$0 if failpoint.On("overwrite-history") { return false }`,
 	},
 	{
-		file:        "server/sessions/drainrebalance/driver.go",
+		file:        "server/drain/driver.go",
 		anchor:      "retired := d.r.directory().RetireVoter(toNodeID(p.GetNode()))",
 		replacement: `$0 || failpoint.On("drain-ignores-quorum")`,
 	},

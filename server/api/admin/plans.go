@@ -12,11 +12,11 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
+	"github.com/kvtier/kvtier/server/drain"
 )
 
 // This file serves the calls for plans, and the audit log. A plan is the recorded steps and
-// progress of a drain or a rebalance. Package drainrebalance does the work.
+// progress of a drain or a rebalance. Package drain does the work.
 
 const (
 	// planPollInterval is how often DrainNode checks the progress of its plan.
@@ -26,7 +26,7 @@ const (
 )
 
 // planRunner returns the plan runner, or an error if the node is not in a cluster.
-func (s *Service) planRunner() (*drainrebalance.Runner, error) {
+func (s *Service) planRunner() (*drain.Runner, error) {
 	if _, err := s.Cluster.Require(); err != nil {
 		return nil, err
 	}
@@ -58,7 +58,7 @@ func (s *Service) drain(
 	}
 
 	p, err := runner.ProposeDrain(ctx, node, req.GetOptions())
-	if errors.Is(err, drainrebalance.ErrStopped) {
+	if errors.Is(err, drain.ErrStopped) {
 		return nil // an empty stream, so that scripts can repeat the command
 	}
 	if err != nil {
@@ -80,7 +80,7 @@ func (s *Service) drain(
 // streamPlanStatus sends a plan's status until it finishes.
 func streamPlanStatus(
 	ctx context.Context,
-	runner *drainrebalance.Runner,
+	runner *drain.Runner,
 	id []byte,
 	stream kvtierv1.AdminService_DrainNodeServer,
 ) error {

@@ -22,9 +22,9 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/drain"
 	"github.com/kvtier/kvtier/server/purge"
 	"github.com/kvtier/kvtier/server/sessions"
-	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 	"github.com/kvtier/kvtier/server/tracerecord"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/storage"
@@ -49,7 +49,7 @@ type Service struct {
 	// These are nil on a standalone node.
 	Cluster  *cluster.Ref
 	Sessions *sessions.Service
-	Plans    *drainrebalance.Runner
+	Plans    *drain.Runner
 
 	// CreateCluster implements InitCluster on a node that has not joined yet.
 	CreateCluster func(context.Context, *kvtierv1.InitClusterRequest) (*kvtierv1.InitClusterResponse, error)

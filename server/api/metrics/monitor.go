@@ -26,9 +26,9 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/disks"
+	"github.com/kvtier/kvtier/server/drain"
 	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/sessions"
-	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/storage"
 )
@@ -70,7 +70,7 @@ type Monitor struct {
 	Cluster     *cluster.Ref
 	Addresses   *dialback.Checker
 	Sessions    *sessions.Service
-	Plans       *drainrebalance.Runner
+	Plans       *drain.Runner
 	ObjectStore *objectstore.Store
 
 	history trafficHistory
