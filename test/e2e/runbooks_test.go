@@ -39,7 +39,7 @@ func newRunbookSite(t *testing.T) *runbookSite {
 	s := &runbookSite{t: t, net: network, dir: t.TempDir()}
 	repository, _ := filepath.Abs("../..")
 	setup := fmt.Sprintf(
-		"mkdir bin; ln -s %s bin/kvtier; ln -s %s/deploy deploy; cp %[2]s/internal/e2e/testdata/runbook/* bin\n",
+		"mkdir bin; ln -s %s bin/kvtier; ln -s %s/deploy deploy; cp %[2]s/test/e2e/testdata/runbook/* bin\n",
 		daemonBinary(t),
 		repository,
 	)
