@@ -57,7 +57,7 @@ class Engine:
                 "kvtier.engine_url": f"http://{self.address}",
                 "kvtier.stall_timeout": 20,  # all processes share this machine's CPUs
                 "kvtier.fetch_timeout": 20,
-                "kvtier.audit": "off",  # an audit recomputes a block on purpose
+                "kvtier.spot_check": "off",  # a spot check recomputes a block on purpose
             },
         }
         host, _, port = self.address.partition(":")

@@ -57,7 +57,7 @@ class Engine:
                     "kvtier.endpoint": f"unix://{socket}",
                     "kvtier.stall_timeout": 30,
                     "kvtier.fetch_timeout": 60,
-                    "kvtier.audit": "off",  # the first hits would be a block short
+                    "kvtier.spot_check": "off",  # the first hits would be a block short
                 },
             },
         )

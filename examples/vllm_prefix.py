@@ -6,7 +6,7 @@ Tested on CPU only; see docs/guides/engines.md for GPUs.
     python examples/vllm_prefix.py
 
 The prompt runs twice, with vLLM's own prefix cache cleared in between, so the second request's hits
-come from kvtier. On a second run both requests hit, even with a different --question. An engine audits
+come from kvtier. On a second run both requests hit, even with a different --question. An engine spot-checks
 its first hits, so it computes their last block.
 
 --session adds the blocks to a session, which `kvtier sessions` lists. It requires a cluster (kvtier

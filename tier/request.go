@@ -61,7 +61,7 @@ type FetchRequest struct {
 	// It affects only the counters. SkipHitStats would also hide the request from the eviction policies.
 	IsTransfer bool
 	// HasSlidingWindows says that the layout's trailing parts are sliding windows, not recurrent states. The
-	// node remembers it from a lookup, and then keeps the pages that an audit needs even if the windows are short.
+	// node remembers it from a lookup, and then keeps the pages that a spot check needs even if the windows are short.
 	HasSlidingWindows bool
 	// NUMANodes gives the preferred NUMA node of each part of the layout, or AnyNUMANode. It is
 	// optional and must not be modified afterwards.

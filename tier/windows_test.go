@@ -228,8 +228,8 @@ func TestWindowRulesOnAFullNode(t *testing.T) {
 	}
 }
 
-// An audit resumes a page before the end of a hit. Recurrent models have no audits.
-func TestOnlyWindowsKeepAPageForAudits(t *testing.T) {
+// A spot check resumes a page before the end of a hit. Recurrent models have no spot checks.
+func TestOnlyWindowsKeepAPageForSpotChecks(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		model             tiertest.WindowModel

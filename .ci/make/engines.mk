@@ -15,10 +15,10 @@ demo-failover: build $(ENGINES)/ready $(NGINX) ## Kill a vLLM server and its nod
 # Each engine group runs in its own process, because vLLM allows one connector per process and some
 # groups have private packages in $(ENGINES)/GROUP.
 tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
-	engine_vllm_weights.py engine_vllm_inputs.py engine_vllm_usage.py engine_vllm_audit.py \
+	engine_vllm_weights.py engine_vllm_inputs.py engine_vllm_usage.py engine_vllm_spot_check.py \
 	engine_vllm_sharing.py engine_vllm_nans.py engine_vllm_hybrid.py engine_vllm_types.py engine_vllm_clients.py \
 	engine_vllm_hooks.py
-tests-audit        := engine_vllm_audit_model.py
+tests-spot-check   := engine_vllm_spot_check_model.py
 tests-inplace      := engine_vllm_inplace.py
 tests-models       := engine_vllm_models.py
 tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py engine_vllm_serve_weights.py \

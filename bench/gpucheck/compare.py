@@ -18,7 +18,7 @@ import vllm
 from vllm.sampling_params import RequestOutputKind
 
 from kvtier._hitcheck import compare as hits
-from kvtier.vllm import audit
+from kvtier.vllm import spot_check
 
 VOCABULARY = 256
 ROUNDS = 5
@@ -62,7 +62,7 @@ def save_model(directory, args):
     model = transformers.LlamaForCausalLM(config).requires_grad_(False)
 
     # Attention must be sharp enough for the prefix to matter. But layers that change much would amplify
-    # rounding errors until correct pages fail their audits.
+    # rounding errors until correct pages fail their spot checks.
     model.model.embed_tokens.weight.normal_()
     for layer in model.model.layers:
         layer.self_attn.q_proj.weight *= 3
@@ -174,7 +174,7 @@ class Engine:
 
         # The steps say nothing if the prompt was computed.
         change = self.metrics() - before
-        is_whole = loaded.num_cached_tokens + change["kvtier_audit_tokens"] >= tokens
+        is_whole = loaded.num_cached_tokens + change["kvtier_spot_check_tokens"] >= tokens
         is_loaded = is_whole and change["external_prefix_cache_hits"] > 0
         steps = [1e3 * (end - start) for start, end in itertools.pairwise(token_times)]
         return is_loaded, {
@@ -208,7 +208,7 @@ class Engine:
     def load(self, prompt, tokens, overwrite=False, count=1, **options):
         """Load a prompt's first `tokens` tokens, and generate at least `count`.
 
-        A load is repeated if an audit has shortened it, or if it came before a registration or a prefetch.
+        A load is repeated if a spot check has shortened it, or if it came before a registration or a prefetch.
         With overwrite, another prompt first fills the blocks in which vLLM's own cache has held it.
         """
         deadline = time.monotonic() + WAIT_TIMEOUT
@@ -229,8 +229,8 @@ class Engine:
             checks = path_checks(self._variant, tokens, output.num_cached_tokens, change)
 
             # After a miss, another attempt would only find what this one has saved.
-            missed = output.num_cached_tokens + change["kvtier_audit_tokens"] != tokens
-            is_late = time.monotonic() > deadline + (WAIT_TIMEOUT if change["kvtier_audit_tokens"] else 0)
+            missed = output.num_cached_tokens + change["kvtier_spot_check_tokens"] != tokens
+            is_late = time.monotonic() > deadline + (WAIT_TIMEOUT if change["kvtier_spot_check_tokens"] else 0)
             if all(checks.values()) or missed or is_late:
                 return Load(checks, seconds, output, change)
 
@@ -309,15 +309,15 @@ def measure_long_load(engine, config, rng, args):
     return {f"long load: {name}": passed for name, passed in checks.items()}, measured
 
 
-def audits_match(metrics, config):
-    """Return whether the connector's audits, if the model has any, have found no wrong page."""
-    if not metrics["kvtier_auditing"]:
+def spot_checks_match(metrics, config):
+    """Return whether the connector's spot checks, if the model has any, have found no wrong page."""
+    if not metrics["kvtier_spot_checking"]:
         return True
 
     # With FP8 or experts, for example, a block that is computed again may differ by rounding alone.
-    is_noisy = audit.report_only_reason(config, "enforce")
-    max_error = audit.MAX_GPU_ERROR if is_noisy else audit.MAX_ERROR
-    return metrics["kvtier_audits"] > 0 and metrics["kvtier_audit_max_error"] <= max_error
+    is_noisy = spot_check.report_only_reason(config, "enforce")
+    max_error = spot_check.MAX_GPU_ERROR if is_noisy else spot_check.MAX_ERROR
+    return metrics["kvtier_spot_checks"] > 0 and metrics["kvtier_spot_check_max_error"] <= max_error
 
 
 def measure(llm, variant, args):
@@ -363,8 +363,8 @@ def measure(llm, variant, args):
     if variant.startswith("kvtier"):
         metrics = engine.metrics()
         result["metrics"] = {name: value for name, value in metrics.items() if name.startswith("kvtier_")}
-        checks["audits_match"] = audits_match(metrics, config)
-        checks["no_nan"] = metrics["kvtier_nan_blocks"] == metrics["kvtier_audit_nan_pages"] == 0
+        checks["spot_checks_match"] = spot_checks_match(metrics, config)
+        checks["no_nan"] = metrics["kvtier_nan_blocks"] == metrics["kvtier_spot_check_nan_pages"] == 0
         if saved_gib := metrics["kvtier_saved_bytes"] / (1 << 30):
             result["nan_check_ms_per_gib"] = 1e3 * metrics["kvtier_nan_check_seconds"] / saved_gib
         checks["no_failed_loads"] = metrics["kvtier_failed_loads"] == 0

@@ -25,7 +25,7 @@ def start_engine(directory, **overrides):
     transformers.LlamaForCausalLM(config).save_pretrained(directory)
 
     settings = {"load_mode": "in_place", "in_place_tier": "hbm", "stall_timeout": 20, "fetch_timeout": 20}
-    settings["audit"] = "off"  # both runs must compute the same tokens
+    settings["spot_check"] = "off"  # both runs must compute the same tokens
     options = {
         "skip_tokenizer_init": True,
         "attention_backend": "TRITON_ATTN",

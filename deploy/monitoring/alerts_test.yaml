@@ -173,26 +173,26 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: 'kvtier_cache_failed_audits{job="kvtier", instance="a", tenant="t", action="stopped"}'
+      - series: 'kvtier_cache_failed_spot_checks{job="kvtier", instance="a", tenant="t", action="stopped"}'
         values: _x30 1x60
-      - series: 'kvtier_cache_failed_audits{job="kvtier", instance="b", tenant="t", action="reported"}'
+      - series: 'kvtier_cache_failed_spot_checks{job="kvtier", instance="b", tenant="t", action="reported"}'
         values: 1x90
     alert_rule_test:
-      - {alertname: KvtierAuditFailed, eval_time: 29m}
-      - alertname: KvtierAuditFailed
+      - {alertname: KvtierSpotCheckFailed, eval_time: 29m}
+      - alertname: KvtierSpotCheckFailed
         eval_time: 35m
         exp_alerts:
           - exp_labels: {severity: critical, job: kvtier, instance: a, tenant: t, action: stopped}
             exp_annotations:
               summary: "An engine of tenant t on a found wrong pages and stopped: check the model's weights, purge it and restart its engines."
-              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditfailed
-      - alertname: KvtierAuditMismatches
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierspotcheckfailed
+      - alertname: KvtierSpotCheckMismatches
         eval_time: 35m
         exp_alerts:
           - exp_labels: {severity: warning, job: kvtier, instance: b, tenant: t, action: reported}
             exp_annotations:
               summary: "An engine of tenant t on b found mismatches and still uses the cache: see its log for the size of the errors."
-              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditmismatches
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierspotcheckmismatches
 
   - interval: 1m
     input_series:

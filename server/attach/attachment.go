@@ -70,9 +70,9 @@ type Attachment struct {
 	wantsPresence bool                     // the engine maps its tenant's presence table
 	privateReason atomic.Pointer[string]   // nil until SetPrivateHashes is called
 
-	auditFailure atomic.Pointer[kvtierv1.AuditFailure] // nil unless the engine has reported one
-	refusal      atomic.Pointer[layoutRefusal]         // see RecordRegistration
-	cpuCopyCause atomic.Int32                          // a kvtierv1.CpuCopyCause
+	spotCheckFailure atomic.Pointer[kvtierv1.SpotCheckFailure] // nil unless the engine has reported one
+	refusal          atomic.Pointer[layoutRefusal]             // see RecordRegistration
+	cpuCopyCause     atomic.Int32                              // a kvtierv1.CpuCopyCause
 
 	ended  chan struct{}   // closed when the node ends the stream
 	ctx    context.Context // cancelled when the attachment is gone or the manager closes

@@ -134,7 +134,7 @@ func (c *connectorModel) fetch(req tier.FetchRequest) int {
 
 // save stores the blocks from first on, with the windows of the prefixes whose lengths are in ends.
 func (c *connectorModel) save(hashes []paging.BlockHash, first int, ends []int) {
-	savedWindow := windowTokens/c.blockTokens + 1 // an audit loads one block fewer
+	savedWindow := windowTokens/c.blockTokens + 1 // a spot check loads one block fewer
 	partsOf := func(block int) paging.PartSet {
 		if c.savesEveryWindow || isInWindow(block, savedWindow, ends) {
 			return hybridParts

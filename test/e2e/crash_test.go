@@ -22,17 +22,17 @@ import (
 // round writes at most half of it. Durable blocks are therefore never evicted, and a missing one
 // indicates a bug.
 const (
-	crashRAM          = 32 << 20
-	crashNVMe         = 256 << 20
-	crashWriters      = 2
-	crashChainBlocks  = 12 // blocks per chain
-	crashMinWriteTime = 5 * time.Millisecond
-	crashMaxWriteTime = 300 * time.Millisecond
-	crashLiveDivisor  = 4               // live data is limited to 1/4 of the NVMe budget
-	crashWriteDivisor = 2               // a round writes at most 1/2 of the NVMe budget
-	crashProbes       = 64              // uncommitted hashes fetched per round
-	crashAuditBlocks  = 64              // blocks per fetch of an audit
-	crashBlockBytes   = 64<<10 + 16<<10 // slot bytes of a block's two pages
+	crashRAM            = 32 << 20
+	crashNVMe           = 256 << 20
+	crashWriters        = 2
+	crashChainBlocks    = 12 // blocks per chain
+	crashMinWriteTime   = 5 * time.Millisecond
+	crashMaxWriteTime   = 300 * time.Millisecond
+	crashLiveDivisor    = 4               // live data is limited to 1/4 of the NVMe budget
+	crashWriteDivisor   = 2               // a round writes at most 1/2 of the NVMe budget
+	crashProbes         = 64              // uncommitted hashes fetched per round
+	crashReadBackBlocks = 64              // blocks per fetch of a read-back
+	crashBlockBytes     = 64<<10 + 16<<10 // slot bytes of a block's two pages
 )
 
 // crashPageSizes holds a block's page sizes. They fall in different slab classes, and one is unaligned.
@@ -66,7 +66,7 @@ func TestCrashRounds(t *testing.T) {
 	}
 }
 
-// runCrashRounds repeatedly kills a daemon under write load, restarts it and audits it. The seed determines
+// runCrashRounds repeatedly kills a daemon under write load, restarts it and reads its blocks back. The seed determines
 // the load but not the exact timing of the kills.
 func runCrashRounds(t *testing.T, seed uint64, rounds int) *crashRun {
 	t.Helper()
@@ -118,7 +118,7 @@ type crashRun struct {
 	engines     []*workload.Engine
 	nextBlockID uint64
 
-	// Totals over all audits.
+	// Totals over all read-backs.
 	recoveredBlocks, lostDurableBlocks int64
 
 	leakedBytes int64 // set by refill
@@ -156,7 +156,7 @@ func (c *crashRun) closeEngines() {
 	}
 }
 
-// runRound writes for a random duration, then kills, restarts and audits the node.
+// runRound writes for a random duration, then kills and restarts the node and reads its blocks back.
 func (c *crashRun) runRound(ctx context.Context, round int) error {
 	if err := c.dropOldest(ctx); err != nil {
 		return err
@@ -190,14 +190,14 @@ func (c *crashRun) runRound(ctx context.Context, round int) error {
 		return err
 	}
 
-	// The node has restarted. The audit needs the engines to be connected again.
+	// The node has restarted. The read-back needs the engines to be connected again.
 	for _, e := range c.engines {
 		if err := workload.AwaitReattach(ctx, e, workload.NewNamespace("crash", 16, crashPageSizes...)); err != nil {
 			return err
 		}
 	}
 	c.node.EndOutage()
-	return c.audit(ctx)
+	return c.readBack(ctx)
 }
 
 // writeChains stores chains of new blocks, with IDs from first on, until the node dies or the
@@ -265,11 +265,11 @@ func (c *crashRun) drop(ctx context.Context, hashes []paging.BlockHash) error {
 	return nil
 }
 
-// audit verifies all committed blocks and checks that uncommitted blocks miss.
-func (c *crashRun) audit(ctx context.Context) error {
+// readBack verifies all committed blocks and checks that uncommitted blocks miss.
+func (c *crashRun) readBack(ctx context.Context) error {
 	e := c.engines[0]
 	hashes, _ := c.ledger.LiveBlocks()
-	recovered, lost, err := e.Audit(ctx, hashes, crashAuditBlocks)
+	recovered, lost, err := e.ReadBack(ctx, hashes, crashReadBackBlocks)
 	if err != nil {
 		return fmt.Errorf("read back committed blocks: %w", err)
 	}
@@ -331,7 +331,7 @@ func (c *crashRun) refill(ctx context.Context) error {
 
 	// A block that could not be committed durably, or was evicted since, did not fit.
 	hashes, durable := c.ledger.LiveBlocks()
-	recovered, _, err := e.Audit(ctx, hashes, crashAuditBlocks)
+	recovered, _, err := e.ReadBack(ctx, hashes, crashReadBackBlocks)
 	missing := int64(len(hashes)) - min(recovered, int64(durable))
 	c.leakedBytes = missing * crashBlockBytes
 	return err

@@ -21,18 +21,18 @@ const (
 )
 
 func TestPowerCut(t *testing.T) {
-	if console := cutPowerAndAudit(t, newMachine(t, linux61, "kvtier"), ""); !passed(console) {
-		t.Error("the audit in the guest failed")
+	if console := cutPowerAndReadBack(t, newMachine(t, linux61, "kvtier"), ""); !passed(console) {
+		t.Error("the read-back in the guest failed")
 	}
 }
 
 // The negative control: a node that does not sync must lose durable blocks, but serve no wrong page.
 func TestPowerCutDetectsMissingSync(t *testing.T) {
 	m := newMachine(t, linux61, "kvtier-failpoints")
-	console := cutPowerAndAudit(t, m, "KVTIER_FAILPOINTS=skip-disk-sync")
+	console := cutPowerAndReadBack(t, m, "KVTIER_FAILPOINTS=skip-disk-sync")
 	for _, fileSystem := range fileSystems {
 		if !strings.Contains(console, fileSystem+" lost durable blocks") {
-			t.Errorf("the audit found no loss on %s", fileSystem)
+			t.Errorf("the read-back found no loss on %s", fileSystem)
 		}
 	}
 	if strings.Contains(console, "wrong page") {
@@ -40,9 +40,9 @@ func TestPowerCutDetectsMissingSync(t *testing.T) {
 	}
 }
 
-// cutPowerAndAudit cuts the power while the guest writes, and boots it again to read the blocks. It
+// cutPowerAndReadBack cuts the power while the guest writes, and boots it again to read the blocks. It
 // returns the console of the second boot.
-func cutPowerAndAudit(t *testing.T, m *machine, env string) string {
+func cutPowerAndReadBack(t *testing.T, m *machine, env string) string {
 	rounds := 0
 	_, discarded := m.boot(t, "GUEST_TESTS=^TestGuestWriteUntilCut "+env, func(line string) bool {
 		// The cut may truncate the last line.
@@ -57,7 +57,7 @@ func cutPowerAndAudit(t *testing.T, m *machine, env string) string {
 	}
 
 	t.Logf("cut the power after %d rounds, discarding %d unflushed sectors", rounds, discarded)
-	console, _ := m.boot(t, fmt.Sprint("GUEST_TESTS=^TestGuestAuditAfterCut GUEST_ROUNDS=", rounds), nil)
+	console, _ := m.boot(t, fmt.Sprint("GUEST_TESTS=^TestGuestReadBackAfterCut GUEST_ROUNDS=", rounds), nil)
 	return console
 }
 
@@ -77,7 +77,7 @@ func TestGuestWriteUntilCut(t *testing.T) {
 	}
 }
 
-func TestGuestAuditAfterCut(t *testing.T) {
+func TestGuestReadBackAfterCut(t *testing.T) {
 	requireGuest(t)
 	rounds, err := strconv.Atoi(os.Getenv("GUEST_ROUNDS"))
 	check(t, err)

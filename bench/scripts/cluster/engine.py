@@ -63,7 +63,7 @@ class _StampingWorker(SimulatedWorker):
             first = tokens.start // BLOCK
             stamps = np.array(digests[tokens.start : tokens.stop : BLOCK], np.uint32) ^ zlib.crc32(name.encode())
 
-            # Audits compare pages as floats, so a stamp must be a finite one.
+            # Spot checks compare pages as floats, so a stamp must be a finite one.
             return table[first : first + len(tokens)], stamps & 0x807FFFFF | 0x3F800000
 
         blocks, stamps = blocks_and_stamps(read)

@@ -91,7 +91,7 @@ def run(name: str, scenario: Scenario, requests: list[Request], kvtier: str, dir
 
     Raises:
         TimeoutError: The machine was so slow that it may have changed the counts.
-        RuntimeError: A server or an audit failed.
+        RuntimeError: A server or a spot check failed.
     """
     warm_up, window = requests[: -scenario.requests], requests[-scenario.requests :]
     with contextlib.closing(systems.start(name, scenario, kvtier, directory)) as system:

@@ -194,8 +194,8 @@ class Engine(SimulatedEngine):
 
     @staticmethod
     def kvtier_connector(socket: str, token: str) -> dict[str, Any]:
-        # Pages have no contents to audit or to check.
-        settings = {"audit": "off", "check_nan": False, "load_mode": "copy"}
+        # Pages have no contents, so there is nothing to compare or to check for NaN.
+        settings = {"spot_check": "off", "check_nan": False, "load_mode": "copy"}
         config = transfer_config(socket, token=token, staging_bytes=cases.ENGINE_STAGING_BYTES // RANKS, **settings)
         for timeout in ("kvtier.stall_timeout", "kvtier.fetch_timeout"):
             del config["kv_connector_extra_config"][timeout]  # the tests lengthen them

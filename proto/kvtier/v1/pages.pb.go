@@ -443,7 +443,7 @@ type AttachRequest struct {
 	//	*AttachRequest_Abort
 	//	*AttachRequest_Lookups
 	//	*AttachRequest_PrivateHashes
-	//	*AttachRequest_AuditFailure
+	//	*AttachRequest_SpotCheckFailure
 	//	*AttachRequest_CpuCopies
 	Message       isAttachRequest_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
@@ -566,10 +566,10 @@ func (x *AttachRequest) GetPrivateHashes() *PrivateHashes {
 	return nil
 }
 
-func (x *AttachRequest) GetAuditFailure() *AuditFailure {
+func (x *AttachRequest) GetSpotCheckFailure() *SpotCheckFailure {
 	if x != nil {
-		if x, ok := x.Message.(*AttachRequest_AuditFailure); ok {
-			return x.AuditFailure
+		if x, ok := x.Message.(*AttachRequest_SpotCheckFailure); ok {
+			return x.SpotCheckFailure
 		}
 	}
 	return nil
@@ -630,9 +630,9 @@ type AttachRequest_PrivateHashes struct {
 	PrivateHashes *PrivateHashes `protobuf:"bytes,10,opt,name=private_hashes,json=privateHashes,proto3,oneof"`
 }
 
-type AttachRequest_AuditFailure struct {
-	// The engine's audits have found wrong pages. There is no response.
-	AuditFailure *AuditFailure `protobuf:"bytes,11,opt,name=audit_failure,json=auditFailure,proto3,oneof"`
+type AttachRequest_SpotCheckFailure struct {
+	// The engine's spot checks have found wrong pages. There is no response.
+	SpotCheckFailure *SpotCheckFailure `protobuf:"bytes,11,opt,name=spot_check_failure,json=spotCheckFailure,proto3,oneof"`
 }
 
 type AttachRequest_CpuCopies struct {
@@ -656,7 +656,7 @@ func (*AttachRequest_Lookups) isAttachRequest_Message() {}
 
 func (*AttachRequest_PrivateHashes) isAttachRequest_Message() {}
 
-func (*AttachRequest_AuditFailure) isAttachRequest_Message() {}
+func (*AttachRequest_SpotCheckFailure) isAttachRequest_Message() {}
 
 func (*AttachRequest_CpuCopies) isAttachRequest_Message() {}
 
@@ -708,9 +708,9 @@ func (x *PrivateHashes) GetReason() string {
 	return ""
 }
 
-// AuditFailure says that the engine has recomputed several stored pages and got other values. The
+// SpotCheckFailure says that the engine has recomputed several stored pages and got other values. The
 // node's status and metrics report it until the stream ends.
-type AuditFailure struct {
+type SpotCheckFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The engine no longer loads or saves. False: it only reports.
 	Stopped bool `protobuf:"varint,1,opt,name=stopped,proto3" json:"stopped,omitempty"`
@@ -720,20 +720,20 @@ type AuditFailure struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *AuditFailure) Reset() {
-	*x = AuditFailure{}
+func (x *SpotCheckFailure) Reset() {
+	*x = SpotCheckFailure{}
 	mi := &file_kvtier_v1_pages_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *AuditFailure) String() string {
+func (x *SpotCheckFailure) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*AuditFailure) ProtoMessage() {}
+func (*SpotCheckFailure) ProtoMessage() {}
 
-func (x *AuditFailure) ProtoReflect() protoreflect.Message {
+func (x *SpotCheckFailure) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_pages_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -745,19 +745,19 @@ func (x *AuditFailure) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use AuditFailure.ProtoReflect.Descriptor instead.
-func (*AuditFailure) Descriptor() ([]byte, []int) {
+// Deprecated: Use SpotCheckFailure.ProtoReflect.Descriptor instead.
+func (*SpotCheckFailure) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *AuditFailure) GetStopped() bool {
+func (x *SpotCheckFailure) GetStopped() bool {
 	if x != nil {
 		return x.Stopped
 	}
 	return false
 }
 
-func (x *AuditFailure) GetStoredNan() bool {
+func (x *SpotCheckFailure) GetStoredNan() bool {
 	if x != nil {
 		return x.StoredNan
 	}
@@ -2043,7 +2043,7 @@ type Prompt struct {
 	// How many of those blocks the engine has in its own cache. It has found the others in earlier lookups.
 	EngineBlocks uint32 `protobuf:"varint,2,opt,name=engine_blocks,json=engineBlocks,proto3" json:"engine_blocks,omitempty"`
 	// What the engine saves only where a later request can resume. Without RESUME_DATA_WINDOWS, a full node takes a
-	// window of one page for a recurrent state, and does not keep the page before it for audits.
+	// window of one page for a recurrent state, and does not keep the page before it for spot checks.
 	ResumeData ResumeData `protobuf:"varint,3,opt,name=resume_data,json=resumeData,proto3,enum=kvtier.v1.ResumeData" json:"resume_data,omitempty"`
 	// A prefill engine has served this request, so a trace must not record it again.
 	Transfer      bool `protobuf:"varint,4,opt,name=transfer,proto3" json:"transfer,omitempty"`
@@ -5277,7 +5277,7 @@ var File_kvtier_v1_pages_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\n" +
-	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\xcd\x04\n" +
+	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\xda\x04\n" +
 	"\rAttachRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12(\n" +
@@ -5289,14 +5289,14 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05abort\x18\b \x01(\v2\x17.kvtier.v1.AbortRequestH\x00R\x05abort\x124\n" +
 	"\alookups\x18\t \x01(\v2\x18.kvtier.v1.LookupReportsH\x00R\alookups\x12A\n" +
 	"\x0eprivate_hashes\x18\n" +
-	" \x01(\v2\x18.kvtier.v1.PrivateHashesH\x00R\rprivateHashes\x12>\n" +
-	"\raudit_failure\x18\v \x01(\v2\x17.kvtier.v1.AuditFailureH\x00R\fauditFailure\x125\n" +
+	" \x01(\v2\x18.kvtier.v1.PrivateHashesH\x00R\rprivateHashes\x12K\n" +
+	"\x12spot_check_failure\x18\v \x01(\v2\x1b.kvtier.v1.SpotCheckFailureH\x00R\x10spotCheckFailure\x125\n" +
 	"\n" +
 	"cpu_copies\x18\f \x01(\v2\x14.kvtier.v1.CpuCopiesH\x00R\tcpuCopiesB\t\n" +
 	"\amessage\"'\n" +
 	"\rPrivateHashes\x12\x16\n" +
-	"\x06reason\x18\x01 \x01(\tR\x06reason\"G\n" +
-	"\fAuditFailure\x12\x18\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\"K\n" +
+	"\x10SpotCheckFailure\x12\x18\n" +
 	"\astopped\x18\x01 \x01(\bR\astopped\x12\x1d\n" +
 	"\n" +
 	"stored_nan\x18\x02 \x01(\bR\tstoredNan\":\n" +
@@ -5747,7 +5747,7 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(ItemOutcome)(0),                  // 5: kvtier.v1.ItemOutcome
 	(*AttachRequest)(nil),             // 6: kvtier.v1.AttachRequest
 	(*PrivateHashes)(nil),             // 7: kvtier.v1.PrivateHashes
-	(*AuditFailure)(nil),              // 8: kvtier.v1.AuditFailure
+	(*SpotCheckFailure)(nil),          // 8: kvtier.v1.SpotCheckFailure
 	(*CpuCopies)(nil),                 // 9: kvtier.v1.CpuCopies
 	(*Hello)(nil),                     // 10: kvtier.v1.Hello
 	(*Fence)(nil),                     // 11: kvtier.v1.Fence
@@ -5824,7 +5824,7 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	44, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
 	26, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
 	7,  // 7: kvtier.v1.AttachRequest.private_hashes:type_name -> kvtier.v1.PrivateHashes
-	8,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
+	8,  // 8: kvtier.v1.AttachRequest.spot_check_failure:type_name -> kvtier.v1.SpotCheckFailure
 	9,  // 9: kvtier.v1.AttachRequest.cpu_copies:type_name -> kvtier.v1.CpuCopies
 	0,  // 10: kvtier.v1.CpuCopies.cause:type_name -> kvtier.v1.CpuCopyCause
 	69, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
@@ -5941,7 +5941,7 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachRequest_Abort)(nil),
 		(*AttachRequest_Lookups)(nil),
 		(*AttachRequest_PrivateHashes)(nil),
-		(*AttachRequest_AuditFailure)(nil),
+		(*AttachRequest_SpotCheckFailure)(nil),
 		(*AttachRequest_CpuCopies)(nil),
 	}
 	file_kvtier_v1_pages_proto_msgTypes[6].OneofWrappers = []any{

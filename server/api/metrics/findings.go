@@ -79,7 +79,7 @@ func (m *Monitor) Warnings(findings []Finding) (warnings []string) {
 	}
 	warnings = append(warnings, m.Attachments.RefusedLayouts()...)
 	warnings = append(warnings, m.Attachments.PrivateCaches()...)
-	for _, failed := range m.Attachments.FailedAudits() {
+	for _, failed := range m.Attachments.FailedSpotChecks() {
 		warnings = append(warnings, failed.String())
 	}
 	if _, warning := m.ObjectStore.ErasureLag(); warning != "" {

@@ -254,8 +254,8 @@ func (s *attachStream) dispatch(m *kvtierv1.AttachRequest) error {
 	case *kvtierv1.AttachRequest_PrivateHashes:
 		s.att.SetPrivateHashes(msg.PrivateHashes.GetReason())
 		return nil
-	case *kvtierv1.AttachRequest_AuditFailure:
-		s.att.SetAuditFailure(msg.AuditFailure)
+	case *kvtierv1.AttachRequest_SpotCheckFailure:
+		s.att.SetSpotCheckFailure(msg.SpotCheckFailure)
 		return nil
 	case *kvtierv1.AttachRequest_CpuCopies:
 		s.att.SetCPUCopies(msg.CpuCopies.GetCause())

@@ -47,8 +47,8 @@ type ClusterRun struct {
 	ServedDuringOutage atomic.Int64 // requests served while a node was down
 	diskReadBytes      int64        // bytes that the nodes read from disk
 
-	audited           int64 // blocks read back by the final audit
-	recovered         int64 // audited blocks that were intact
+	readBackBlocks    int64 // blocks read back by the final read-back
+	recovered         int64 // read-back blocks that were intact
 	LostDurableBlocks int64 // durable blocks that were missing after a restart
 }
 
@@ -86,7 +86,7 @@ func RunCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err err
 		return nil, err
 	}
 
-	// Read the disk counters before the audit, whose reads would inflate them.
+	// Read the disk counters before the read-back, whose reads would inflate them.
 	for i := range r.Fleet.Nodes {
 		if err := r.countDiskReads(ctx, i); err != nil {
 			return nil, err
@@ -94,7 +94,7 @@ func RunCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err err
 	}
 
 	if cfg.Kills {
-		return r, r.audit(ctx)
+		return r, r.readBack(ctx)
 	}
 	return r, nil
 }
@@ -263,10 +263,10 @@ func (r *ClusterRun) countDiskReads(ctx context.Context, node int) error {
 	return err
 }
 
-// audit reads every committed block back from the node that stored it. Reading it elsewhere would
+// readBack reads every committed block back from the node that stored it. Reading it elsewhere would
 // create a copy and could evict other blocks.
-func (r *ClusterRun) audit(ctx context.Context) error {
-	batch := int(max(1, min(auditBlocks, r.Config.Node.RAM/4/r.Config.BlockBytes)))
+func (r *ClusterRun) readBack(ctx context.Context) error {
+	batch := int(max(1, min(readBackBatchBlocks, r.Config.Node.RAM/4/r.Config.BlockBytes)))
 	for i, e := range r.Engines {
 		// A block that missed was committed again, and a fetch may not name it twice.
 		seen := map[paging.BlockHash]bool{}
@@ -276,11 +276,11 @@ func (r *ClusterRun) audit(ctx context.Context) error {
 			return repeated
 		})
 
-		recovered, lost, err := e.Audit(ctx, e.Stored, batch)
+		recovered, lost, err := e.ReadBack(ctx, e.Stored, batch)
 		if err != nil {
-			return fmt.Errorf("final audit of node %d: %w", i+1, err)
+			return fmt.Errorf("final read-back of node %d: %w", i+1, err)
 		}
-		r.audited += int64(len(e.Stored))
+		r.readBackBlocks += int64(len(e.Stored))
 		r.recovered += recovered
 		r.LostDurableBlocks += lost
 	}
@@ -292,7 +292,7 @@ func (r *ClusterRun) Report(elapsed time.Duration) *Report {
 	rep := newReport(r.Config.Trace, &r.Stats, int64(r.Config.Requests), r.best, r.diskReadBytes)
 	rep.LostDurableBlocks = r.LostDurableBlocks
 	rep.RecoveredPages = r.recovered
-	rep.AuditedPages = r.audited
+	rep.ReadBackPages = r.readBackBlocks
 	rep.Kills = int64(len(r.Outages))
 	rep.Seconds = elapsed.Seconds()
 	for _, o := range r.Outages {

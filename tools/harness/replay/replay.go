@@ -106,7 +106,7 @@ type replay struct {
 
 	// These are written only by runOutage.
 	kills, flippedBits, lostDurableBlocks int64 // totals over all outages
-	auditedBlocks, recoveredBlocks        int64 // results of the last audit
+	readBackBlocks, recoveredBlocks       int64 // results of the last read-back
 }
 
 // openEngines connects one engine per client.
@@ -270,8 +270,8 @@ func (r *replay) chain(i int) *workload.Chain {
 // maxStagingBytes limits the staging memory of one client.
 const maxStagingBytes = 64 << 20
 
-// auditBlocks is the maximum number of blocks per audit fetch.
-const auditBlocks = 64
+// readBackBatchBlocks is the maximum number of blocks per read-back fetch.
+const readBackBatchBlocks = 64
 
 // runOutage kills the node, optionally corrupts its files, restarts it and verifies all committed
 // blocks.
@@ -287,7 +287,7 @@ func (r *replay) runOutage(ctx context.Context) error {
 		return err
 	}
 
-	// The node has restarted. Dispatch stays paused until EndOutage, after the audit.
+	// The node has restarted. Dispatch stays paused until EndOutage, after the read-back.
 	for _, e := range r.engines {
 		if err := workload.AwaitReattach(ctx, e, r.namespace()); err != nil {
 			return err
@@ -295,18 +295,18 @@ func (r *replay) runOutage(ctx context.Context) error {
 	}
 
 	// Keep each batch within a quarter of RAM so that it can be leased at once.
-	batch := int(max(1, min(auditBlocks, r.cfg.Node.RAM/4/r.cfg.BlockBytes)))
+	batch := int(max(1, min(readBackBatchBlocks, r.cfg.Node.RAM/4/r.cfg.BlockBytes)))
 	hashes, _ := r.ledger.LiveBlocks()
-	recoveredBlocks, lost, err := r.engines[0].Audit(ctx, hashes, batch)
+	recoveredBlocks, lost, err := r.engines[0].ReadBack(ctx, hashes, batch)
 	if err != nil {
-		return fmt.Errorf("audit after restart: %w", err)
+		return fmt.Errorf("read-back after restart: %w", err)
 	}
 
-	r.auditedBlocks = int64(len(hashes))
+	r.readBackBlocks = int64(len(hashes))
 	r.recoveredBlocks = recoveredBlocks
 	r.lostDurableBlocks += lost
 
-	// Exclude the audit's disk reads from the results.
+	// Exclude the read-back's disk reads from the results.
 	if r.diskReadBase, err = harness.SumCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter); err != nil {
 		return err
 	}
@@ -318,7 +318,7 @@ func (r *replay) report(elapsed time.Duration) *Report {
 	rep := newReport(r.cfg.Trace, &r.stats, int64(r.requestCount()), r.best, r.diskReadBytes)
 	rep.LostDurableBlocks = r.lostDurableBlocks
 	rep.RecoveredPages = r.recoveredBlocks
-	rep.AuditedPages = r.auditedBlocks
+	rep.ReadBackPages = r.readBackBlocks
 	rep.Kills = r.kills
 	rep.FlippedBits = r.flippedBits
 	rep.Seconds, rep.RestartSeconds = elapsed.Seconds(), r.node.LongestOutage.Seconds()

@@ -56,7 +56,7 @@ type Report struct {
 	CommittedBlocks     int64            `json:"committed_blocks"`
 	RefusedBlocks       int64            `json:"refused_blocks"`  // rejected for lack of space
 	RecoveredPages      int64            `json:"recovered_pages"` // verified right after the last restart
-	AuditedPages        int64            `json:"audited_pages"`   // stored before that restart
+	ReadBackPages       int64            `json:"read_back_pages"` // stored before that restart
 	Kills               int64            `json:"kills"`           // kill and restart cycles
 	FlippedBits         int64            `json:"flipped_bits"`    // injected into segment files
 	Seconds             float64          `json:"seconds"`         // total run time
@@ -137,7 +137,7 @@ func (r *Report) Rows() []report.Row {
 			report.NewRow("kills (SIGKILL)", fmt.Sprint(r.Kills),
 				fmt.Sprintf("slowest restart %.2f s", r.RestartSeconds)),
 			report.NewRow("recovered pages", fmt.Sprint(r.RecoveredPages),
-				fmt.Sprintf("verified, of %d stored before the kill", r.AuditedPages)),
+				fmt.Sprintf("verified, of %d stored before the kill", r.ReadBackPages)),
 			report.NewRow("lost durable blocks", fmt.Sprint(r.LostDurableBlocks),
 				fmt.Sprintf("of %d, must be 0", r.DurableBlocks)),
 		)

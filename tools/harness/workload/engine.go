@@ -329,10 +329,10 @@ func (e *Engine) recordCommit(
 	return nil
 }
 
-// Audit fetches the blocks, at most batchSize in each call. It uses client.ModeSet, so a missing
+// ReadBack fetches the blocks, at most batchSize in each call. It uses client.ModeSet, so a missing
 // block does not hide the blocks after it. It returns the number of blocks that are intact, and the
 // number of durable blocks that are missing without being reported corrupt.
-func (e *Engine) Audit(
+func (e *Engine) ReadBack(
 	ctx context.Context,
 	hashes []paging.BlockHash,
 	batchSize int,
@@ -340,7 +340,7 @@ func (e *Engine) Audit(
 	for len(hashes) > 0 && err == nil {
 		n := min(batchSize, len(hashes))
 		var batchIntact, batchLost int64
-		batchIntact, batchLost, err = e.auditBatch(ctx, hashes[:n])
+		batchIntact, batchLost, err = e.readBackBatch(ctx, hashes[:n])
 		intact += batchIntact
 		lostDurable += batchLost
 		hashes = hashes[n:]
@@ -348,8 +348,8 @@ func (e *Engine) Audit(
 	return intact, lostDurable, err
 }
 
-// auditBatch implements Audit for a single fetch.
-func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (intact, lostDurable int64, err error) {
+// readBackBatch implements ReadBack for a single fetch.
+func (e *Engine) readBackBatch(ctx context.Context, hashes []paging.BlockHash) (intact, lostDurable int64, err error) {
 	lease, err := e.Client.Fetch(ctx,
 		client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Mode: client.ModeSet, Timeout: FetchTimeout})
 	if err != nil {

@@ -415,7 +415,7 @@ class Client:
         text = reason.encode(errors="replace").decode()  # it may quote a path that is not UTF-8
         self._reconnector.declare(pb.AttachRequest(private_hashes=pb.PrivateHashes(reason=text)))
 
-    def declare_audit_failure(self, stopped: bool, stored_nan: bool = False) -> None:
+    def declare_spot_check_failure(self, stopped: bool, stored_nan: bool = False) -> None:
         """Tell the node that stored pages differ from what this engine computes.
 
         `kvtier status` and the node's metrics then report it until the client is closed. It never
@@ -426,7 +426,7 @@ class Client:
             stored_nan: A stored page holds NaN or infinity.
         """
         self._reconnector.declare(
-            pb.AttachRequest(audit_failure=pb.AuditFailure(stopped=stopped, stored_nan=stored_nan))
+            pb.AttachRequest(spot_check_failure=pb.SpotCheckFailure(stopped=stopped, stored_nan=stored_nan))
         )
 
     def declare_cpu_copies(self, cause: pb.CpuCopyCause) -> None:

@@ -61,9 +61,14 @@ def options(checkpoint: str, socket: str) -> dict[str, Any]:
 def transfer_config(socket: str, role: str = "kv_both", **settings: Any) -> dict[str, Any]:
     """Configure the connector with timeouts long enough for a heavily loaded machine.
 
-    Audits are off, because they shorten hits whose length the tests assert.
+    Spot checks are off, because they shorten hits whose length the tests assert.
     """
-    settings = {"endpoint": f"unix://{socket}", "stall_timeout": 20, "fetch_timeout": 20, "audit": "off"} | settings
+    settings = {
+        "endpoint": f"unix://{socket}",
+        "stall_timeout": 20,
+        "fetch_timeout": 20,
+        "spot_check": "off",
+    } | settings
     return {
         "kv_connector": "KvtierConnector",
         "kv_connector_module_path": "kvtier.vllm",

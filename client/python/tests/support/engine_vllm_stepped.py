@@ -107,8 +107,8 @@ class _Pool:
     def submit(self, function: Callable[..., Any], *args: Any) -> Future[Any]:
         task = Task(self._name, function, args, self._rig.steps)
 
-        # Saves and audits block on the tasks that they submit. With one thread, those must run at once.
-        if self._rig.running_pool in ("kvtier-computed", "kvtier-audit"):
+        # Saves and spot checks block on the tasks that they submit. With one thread, those must run at once.
+        if self._rig.running_pool in ("kvtier-computed", "kvtier-spot-check"):
             task.run()
         else:
             self.tasks.append(task)

@@ -91,21 +91,21 @@ groups:
           summary: "Model {{ $labels.model }} of tenant {{ $labels.tenant }} gets no benefit from the cache: {{ $labels.cause }}."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierenginemisconfigured
 
-      - alert: KvtierAuditFailed
-        expr: kvtier_cache_failed_audits{action="stopped"} > 0
+      - alert: KvtierSpotCheckFailed
+        expr: kvtier_cache_failed_spot_checks{action="stopped"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "An engine of tenant {{ $labels.tenant }} on {{ $labels.instance }} found wrong pages and stopped: check the model's weights, purge it and restart its engines."
-          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditfailed
+          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierspotcheckfailed
 
-      - alert: KvtierAuditMismatches
-        expr: kvtier_cache_failed_audits{action="reported"} > 0
+      - alert: KvtierSpotCheckMismatches
+        expr: kvtier_cache_failed_spot_checks{action="reported"} > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "An engine of tenant {{ $labels.tenant }} on {{ $labels.instance }} found mismatches and still uses the cache: see its log for the size of the errors."
-          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditmismatches
+          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierspotcheckmismatches
 
       # On a decode node, only failures count as requested.
       - alert: KvtierStoredBlocksMiss

@@ -69,7 +69,7 @@ class Engine(Protocol):
         """Wait for the saves, remove the prompt from the engine's own cache, and answer it again.
 
         The cache must also be overwritten, or a load that copies nothing could find the right bytes in its blocks.
-        tokens is the length of the expected hit. A load that an audit has shortened is repeated.
+        tokens is the length of the expected hit. A load that a spot check has shortened is repeated.
         """
 
 

@@ -30,7 +30,7 @@ _SAVE_TIMEOUT = 120.0
 _METRICS_TIMEOUT = 5.0  # until they have counted a request that has ended
 _POLL_INTERVAL = 0.1
 
-_MAX_AUDITED_LOADS = 4  # a page is audited at its first hit, again after a mismatch, and if it is sampled
+_MAX_SPOT_CHECKED_LOADS = 4  # a page is spot-checked at its first hit, again after a mismatch, and if it is sampled
 _FILLER_TOKENS = 32768  # per prompt, at most; longer ones cost more for each token
 
 _SAMPLE = re.compile(r"^([a-zA-Z_:][\w:]*)(?:\{(.*)\})? (\S+)", re.MULTILINE)
@@ -196,9 +196,9 @@ def _connect_vllm(endpoint: Endpoint, model: dict[str, Any]) -> list[Engine]:
 
     if metrics.total("vllm:kvtier_untested_version") and not metrics.total("vllm:kvtier_attached"):
         raise InconclusiveError("kvtier is off in this untested vLLM release: set kvtier.allow_untested_version")
-    if metrics.total("vllm:kvtier_audit_stopped"):
+    if metrics.total("vllm:kvtier_spot_check_stopped"):
         raise InconclusiveError(
-            "the engine has stopped using kvtier, because its audits found pages that differ: see `kvtier status`"
+            "the engine has stopped using kvtier, because its spot checks found pages that differ: see `kvtier status`"
         )
     if not has_connector:
         _require_only_tier(json.loads(endpoint.call("/server_info?config_format=json"))["vllm_config"])
@@ -256,13 +256,13 @@ class VLLM:
         return Answer(cached_tokens, self._kvtier_tokens(before, after), logprobs)
 
     def load(self, prompt: list[int], tokens: int) -> Answer:
-        for _ in range(_MAX_AUDITED_LOADS):
+        for _ in range(_MAX_SPOT_CHECKED_LOADS):
             self._wait_for_saves()
             self._overwrite_cache(len(prompt))
-            audited_before = self._endpoint.metrics().total("vllm:kvtier_audit_tokens_total")
+            spot_checked_before = self._endpoint.metrics().total("vllm:kvtier_spot_check_tokens_total")
             loaded = self.answer(prompt)
-            audited = self._endpoint.metrics().total("vllm:kvtier_audit_tokens_total") - audited_before
-            if not audited or loaded.cached_tokens + audited < tokens:
+            spot_checked = self._endpoint.metrics().total("vllm:kvtier_spot_check_tokens_total") - spot_checked_before
+            if not spot_checked or loaded.cached_tokens + spot_checked < tokens:
                 break
         return loaded
 

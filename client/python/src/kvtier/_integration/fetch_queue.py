@@ -24,7 +24,7 @@ T = TypeVar("T")
 class Place:
     """What decides when a load starts."""
 
-    due: float | None  # as in LoadKey; None for an audit, which has no key
+    due: float | None  # as in LoadKey; None for a spot check, which has no key
     source: Tier
     deadline: float  # monotonic time after which the load needs a thread only to fail
 

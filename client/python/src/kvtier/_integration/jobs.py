@@ -56,7 +56,7 @@ class LoadJob:
     sources: tuple[int, ...] = ()  # if any hash is resharded: each one's tensor-parallel size, or 0 for the engine's
     first_needed: dict[int, int] = field(default_factory=dict)  # by group, a block before which it needs no page
     rows: list[int] | None = None  # if blocks without pages are left out: each hash's distance from block `first`
-    turn: Turn | None = None  # None for an audit, which no request waits for
+    turn: Turn | None = None  # None for a spot check, which no request waits for
     is_transfer: bool = False  # a prefill engine has handed the prompt over, so the load is no hit
 
     def only_rows(self, rows: list[int]) -> LoadJob:

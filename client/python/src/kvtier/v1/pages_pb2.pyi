@@ -102,7 +102,7 @@ ITEM_OUTCOME_REJECTED: ItemOutcome
 ITEM_OUTCOME_MISSING: ItemOutcome
 
 class AttachRequest(_message.Message):
-    __slots__ = ("request_id", "hello", "fetch", "release", "renew", "revoked", "abort", "lookups", "private_hashes", "audit_failure", "cpu_copies")
+    __slots__ = ("request_id", "hello", "fetch", "release", "renew", "revoked", "abort", "lookups", "private_hashes", "spot_check_failure", "cpu_copies")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
@@ -112,7 +112,7 @@ class AttachRequest(_message.Message):
     ABORT_FIELD_NUMBER: _ClassVar[int]
     LOOKUPS_FIELD_NUMBER: _ClassVar[int]
     PRIVATE_HASHES_FIELD_NUMBER: _ClassVar[int]
-    AUDIT_FAILURE_FIELD_NUMBER: _ClassVar[int]
+    SPOT_CHECK_FAILURE_FIELD_NUMBER: _ClassVar[int]
     CPU_COPIES_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     hello: Hello
@@ -123,9 +123,9 @@ class AttachRequest(_message.Message):
     abort: AbortRequest
     lookups: LookupReports
     private_hashes: PrivateHashes
-    audit_failure: AuditFailure
+    spot_check_failure: SpotCheckFailure
     cpu_copies: CpuCopies
-    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ..., private_hashes: _Optional[_Union[PrivateHashes, _Mapping]] = ..., audit_failure: _Optional[_Union[AuditFailure, _Mapping]] = ..., cpu_copies: _Optional[_Union[CpuCopies, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ..., private_hashes: _Optional[_Union[PrivateHashes, _Mapping]] = ..., spot_check_failure: _Optional[_Union[SpotCheckFailure, _Mapping]] = ..., cpu_copies: _Optional[_Union[CpuCopies, _Mapping]] = ...) -> None: ...
 
 class PrivateHashes(_message.Message):
     __slots__ = ("reason",)
@@ -133,7 +133,7 @@ class PrivateHashes(_message.Message):
     reason: str
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
-class AuditFailure(_message.Message):
+class SpotCheckFailure(_message.Message):
     __slots__ = ("stopped", "stored_nan")
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     STORED_NAN_FIELD_NUMBER: _ClassVar[int]

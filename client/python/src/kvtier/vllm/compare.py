@@ -1,4 +1,4 @@
-"""Compares the blocks that vLLM has computed for audits with their stored pages.
+"""Compares the blocks that vLLM has computed for spot checks with their stored pages.
 
 The model's thread only queues a copy of the block behind the step that computes it, so vLLM may reuse
 the block at once. A background thread then loads the stored page as a hit would, through the same
@@ -103,7 +103,7 @@ def _describe_layers(
 
 
 class Comparer:
-    """Runs one worker's part of audits. The scheduler bounds their number.
+    """Runs one worker's part of spot checks. The scheduler bounds their number.
 
     Attributes:
         obstacle: Why this worker's pages cannot be compared, or "".
@@ -126,7 +126,7 @@ class Comparer:
         self._loader = loader
         self._report = report
         self._device = next((cache.device for cache in caches.values()), torch.device("cpu"))
-        self._thread = start_device_pool(1, "kvtier-audit", self._device)
+        self._thread = start_device_pool(1, "kvtier-spot-check", self._device)
         self.obstacle = ""
         cache_dtype = vllm_config.cache_config.cache_dtype
         try:
@@ -145,7 +145,7 @@ class Comparer:
             }
             self._thread.submit(self._run, job, computed, record_event(self._device))
         except Exception as e:  # the device may be out of memory
-            log_failure("starting an audit", e)
+            log_failure("starting a spot check", e)
             self._report(job.request, None)
 
     def _run(self, job: LoadJob, computed: Mapping[tuple[WorkerShard, int], torch.Tensor], copied: Any) -> None:

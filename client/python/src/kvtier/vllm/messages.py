@@ -25,7 +25,7 @@ class WorkerInfo:
     max_virtual_blocks: int  # 0 if it cannot read in place
     problem: str = ""  # why it cannot use the cache, on an untested release
     connectors: tuple[str, ...] = ()  # the names of all of the engine's connectors
-    audit_obstacle: str = ""  # why it cannot compare pages
+    spot_check_obstacle: str = ""  # why it cannot compare pages
 
 
 @dataclass
@@ -37,7 +37,7 @@ class StepPlan(base.KVConnectorMetadata):  # type: ignore[misc]
     loads: list[LoadJob] = field(default_factory=list)
     cancelled_loads: list[LoadKey] = field(default_factory=list)  # of aborted requests; they are still reported
     saves: list[SaveJob] = field(default_factory=list)
-    audits: list[LoadJob] = field(default_factory=list)  # pages to compare with blocks that this step completes
+    spot_checks: list[LoadJob] = field(default_factory=list)  # pages to compare with blocks that this step completes
     freed_mappings: list[int] = field(default_factory=list)  # no request reads these any more
 
 
@@ -51,7 +51,7 @@ class StepReport(base.KVConnectorWorkerMetadata):  # type: ignore[misc]
     short_loads: list[tuple[str, int]] = field(default_factory=list)  # request, and blocks before the missing one
     mapped: list[tuple[str, bool]] = field(default_factory=list)  # request, and whether its pages were mapped
     revoked_mappings: list[int] = field(default_factory=list)  # their leases were revoked or disconnected
-    audits: list[tuple[str, float | None]] = field(default_factory=list)  # request, and relative error if compared
+    spot_checks: list[tuple[str, float | None]] = field(default_factory=list)  # request, and relative error if compared
     counts: list[tuple[str, float]] = field(default_factory=list)  # increments of metrics
     caches: list[tuple[int, CacheIdentity]] = field(default_factory=list)  # rank, and its cache if that has changed
 

@@ -44,12 +44,14 @@ COUNTERS = {
     "failed_loads": "Loads that a worker could not complete.",
     "failed_handovers": "Prefill handovers that did not arrive completely.",
     "ignored_fields": IGNORED_FIELDS_HELP,
-    "audits": "Stored pages that were compared with a block that vLLM computed.",
-    "audit_mismatches": "Audits of text that found a relative error above 0.1, or NaN in only the computed page.",
-    "audit_nan_pages": "Audits that found NaN or infinity in the stored page.",
-    "audit_media_mismatches": "The same for requests with media or embeddings, whose clients can cause them.",
-    "audit_tokens": "Stored tokens that vLLM computed for audits instead of loading them.",
-    "skipped_audits": "Audits that ended without a comparison, for example after an abort or an eviction.",
+    "spot_checks": "Stored pages that were compared with a block that vLLM computed.",
+    "spot_check_mismatches": (
+        "Spot checks of text that found a relative error above 0.1, or NaN in only the computed page."
+    ),
+    "spot_check_nan_pages": "Spot checks that found NaN or infinity in the stored page.",
+    "spot_check_media_mismatches": "The same for requests with media or embeddings, whose clients can cause them.",
+    "spot_check_tokens": "Stored tokens that vLLM computed for spot checks instead of loading them.",
+    "skipped_spot_checks": "Spot checks that ended without a comparison, for example after an abort or an eviction.",
 }
 GAUGES = {
     "attached": "1 if the scheduler is connected to a responsive kvtier node, and all workers share its cache.",
@@ -59,10 +61,10 @@ GAUGES = {
     "borrowed_blocks": "Blocks that are read in place from kvtier's memory.",
     "prefill_tokens_per_second": "The engine's prefill throughput for short prompts, against which loads are weighed.",
     "pending_saves": "Saves that the workers have not finished.",
-    "auditing": "1 if hits are audited; 0 if audits are off or the KV cache layout cannot be compared.",
-    "audit_max_error": "The largest relative error that an audit of text has found.",
-    "audit_failed": "1 after mismatches on three pages; kvtier status says what to do.",
-    "audit_stopped": "1 if the engine no longer loads or saves for that reason; see audit_failed.",
+    "spot_checking": "1 if hits are spot-checked; 0 if spot checks are off or the KV cache layout cannot be compared.",
+    "spot_check_max_error": "The largest relative error that a spot check of text has found.",
+    "spot_check_failed": "1 after mismatches on three pages; kvtier status says what to do.",
+    "spot_check_stopped": "1 if the engine no longer loads or saves for that reason; see spot_check_failed.",
 } | dict.fromkeys(_CAUSES, METRIC_HELP)
 
 

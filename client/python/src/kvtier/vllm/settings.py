@@ -26,7 +26,7 @@ class Settings:
     max_borrowed_bytes: int  # per worker
     pinning: PinSettings
     reshard: bool
-    audit: str
+    spot_check: str
     check_nan: bool
     save_replies: bool
     allow_untested_version: bool
@@ -50,7 +50,7 @@ class Settings:
             max_borrowed_bytes=int(options.number("max_borrowed_bytes", 4 << 30)),
             pinning=PinSettings.parse(options),
             reshard=options.choice("reshard", (True, False)),
-            audit=options.choice("audit", ("enforce", "report", "off")),
+            spot_check=options.choice("spot_check", ("enforce", "report", "off")),
             check_nan=options.choice("check_nan", (True, False)),
             save_replies=options.choice("save_replies", (True, False)),
             allow_untested_version=options.choice("allow_untested_version", (False, True)),

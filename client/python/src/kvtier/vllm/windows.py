@@ -36,10 +36,10 @@ def sparse_groups(groups: Sequence[Group]) -> list[Group]:
 
 
 def window_before(point: int, group: Group, alignment: int) -> range:
-    """Return the blocks whose pages a resume point needs. An audit shortens a hit, so they reach further back."""
+    """Return the blocks whose pages a resume point needs. A spot check shortens a hit, so they reach further back."""
     hit = point - point % alignment
-    audited_hit = hit - alignment
-    return range(audited_hit - group.last_blocks, point)
+    spot_checked_hit = hit - alignment
+    return range(spot_checked_hit - group.last_blocks, point)
 
 
 def split_pages(ids: list[int], first: int, windows: Iterable[range]) -> tuple[list[int], list[int]]:

@@ -181,7 +181,7 @@ class Worker:
             in_place_tier=self._in_place_tier,
         )
         described = {shard: self._shards[shard] for shard in self._described}
-        self.comparer = Comparer(vllm_config, self._described, described, caches, self._loader, self._report_audit)
+        self.comparer = Comparer(vllm_config, self._described, described, caches, self._loader, self._report_spot_check)
         self._short_loads: dict[str, int] = {}  # by request, the ID of the first missing block
         self._short_loads_reported: set[str] = set()  # vLLM knows their missing blocks
 
@@ -260,7 +260,7 @@ class Worker:
         return self._table.capacity
 
     def finish_step(self, late: bool = False) -> None:
-        """Queue the step's saves and audits, and remove the mappings that the scheduler has freed. Idempotent.
+        """Queue the step's saves and spot checks, and remove the mappings that the scheduler has freed. Idempotent.
 
         Called once the step's computation is queued on the device. It also reports the mappings
         whose leases have ended. late means that the next step has begun.
@@ -273,11 +273,11 @@ class Worker:
         if plan.saves:
             self.saver.submit(plan.saves, blocks.record_event(self._device))
 
-        for audit in plan.audits:
-            if late:  # an audit holds no reference, so vLLM may have reused its block
-                self._report_audit(audit.request, None)
+        for spot_check in plan.spot_checks:
+            if late:  # a spot check holds no reference, so vLLM may have reused its block
+                self._report_spot_check(spot_check.request, None)
             else:
-                self.comparer.submit(audit)
+                self.comparer.submit(spot_check)
 
         if self._table is not None:
             if revoked := self._table.check_leases():
@@ -344,8 +344,8 @@ class Worker:
         counts = [("nan_check_seconds", self._reported_check_seconds - before)]
         self._reports.put(StepReport(findings=[(job_id, findings)], counts=counts))
 
-    def _report_audit(self, request: str, error: float | None) -> None:
-        self._reports.put(StepReport(audits=[(request, error)]))
+    def _report_spot_check(self, request: str, error: float | None) -> None:
+        self._reports.put(StepReport(spot_checks=[(request, error)]))
 
     def _count_buffered(self, size: int) -> None:
         self._reports.put(StepReport(counts=[("buffered_bytes", size)]))
@@ -361,7 +361,7 @@ class Worker:
         return report or None
 
     def wait_for_jobs(self) -> None:
-        """Wait for the saves and audits so far, which use memory that sleep mode unmaps."""
+        """Wait for the saves and spot checks so far, which use memory that sleep mode unmaps."""
         self.saver.wait_for_jobs()
         self.comparer.wait_for_jobs()
 

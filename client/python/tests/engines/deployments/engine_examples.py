@@ -110,7 +110,7 @@ def test_random_weights_are_used_without_hub(node: Node, tmp_path: Path) -> None
 def test_vllm(node: Node) -> None:
     (first_hit, length, answer), second = run_example("vllm_prefix.py", node)
     assert first_hit == 0
-    cached_tokens = (length - 1) // 128 * 128 - 128  # the last block is audited
+    cached_tokens = (length - 1) // 128 * 128 - 128  # the last block is spot-checked
     assert second == (cached_tokens, length, answer)
 
 
@@ -151,7 +151,7 @@ def test_quick_start(tmp_path: Path) -> None:
 
 @pytest.mark.rehearsal
 def test_measure_guide(tmp_path: Path) -> None:
-    """Runs the page's commands as written. The audits are random, so the counts vary a little."""
+    """Runs the page's commands as written. The spot checks are random, so the counts vary a little."""
     output = run_steps(shell_blocks((ROOT / "docs/guides/measure.md").read_text()), tmp_path, tmp_path / "log")
     assert re.findall(r"Successful requests: +(\d+)", output) == ["40", "40"], output
     alone, with_kvtier = map(float, re.findall(r'source="local_compute"} (\S+)', output))
@@ -196,13 +196,13 @@ def test_gpu_check_finds_a_context_on_another_gpu(package: Path) -> None:
 
 
 @pytest.mark.rehearsal
-def test_gpu_check_passes_for_a_model_without_audits(package: Path) -> None:
+def test_gpu_check_passes_for_a_model_without_spot_checks(package: Path) -> None:
     """The model is a recurrent hybrid that needs a flag, and with which the CPU's offloading cannot start."""
     model = save_checkpoint(package.parent / "model", mamba_hybrid())
     flags = ["--model", model, "--block-size=128", "--max-model-len=1024", "--dtype=float32"]
     flags += ["--max-num-batched-tokens=128", "--max-num-seqs=4"]  # the CPU's kernel keeps no state inside a step
     report = rehearse(package, "--quick", "--only", "dma", "offloading", "kvtier", *flags)
-    assert (report["failures"], report["parts"]["kvtier"]["metrics"]["kvtier_auditing"]) == ([], 0)
+    assert (report["failures"], report["parts"]["kvtier"]["metrics"]["kvtier_spot_checking"]) == ([], 0)
     assert report["parts"]["kvtier"]["long_load"]["loaded_tokens"] % 128 == 0
     assert [reason.partition(":")[0] for reason in report["missing_baselines"]] == ["offloading"]
     assert any("supports one KV cache group" in line for line in report["parts"]["offloading"]["log"])
@@ -226,7 +226,7 @@ HostCopier.load = faulty_load
 def test_gpu_check_finds_a_stale_layer_and_a_failed_long_load(package: Path) -> None:
     with (package / "python/kvtier/_integration/blocks.py").open("a") as blocks:
         blocks.write(FAULTY_LOADS)
-    transfer = json.dumps(transfer_config("/nonexistent.sock"))  # which turns audits off
+    transfer = json.dumps(transfer_config("/nonexistent.sock"))  # which turns spot checks off
     report = rehearse(package, "--quick", "--kv-transfer-config", transfer)
     assert report["failures"][0].startswith("kvtier: answers are wrong")
     assert {"kvtier: long load: loaded", "kvtier: long load: loaded_while_decoding"} <= set(report["failures"])

@@ -86,7 +86,7 @@ def test_vllm(site: Path) -> None:
     engine += ["--kv_transfer_config.kv_connector_extra_config", '{"kvtier.fetch_timeout": 120}']  # for a busy machine
     settings = {name: value for name, value in ENVIRONMENT.items() if name != "VLLM_ENABLE_V1_MULTIPROCESSING"}
     cached = check_second_run_hits(site, engine, settings, "/health", generate)
-    assert 0 < cached <= CACHED_TOKENS  # a new engine recomputes some for an audit
+    assert 0 < cached <= CACHED_TOKENS  # a new engine recomputes some for a spot check
 
 
 def test_sglang(site: Path) -> None:

@@ -213,7 +213,7 @@ def test_dense_chats(tmp_path: Path) -> None:
         with contextlib.closing(replay._Servers(system)) as servers:
             with recording(system, servers.engines, path) if path else contextlib.nullcontext():
                 computed = converse(servers.engines, turns, BLOCK)
-            return computed - servers.totals()["audit_tokens"]
+            return computed - servers.totals()["spot_check_tokens"]
 
     scenario = replace(_DENSE, blocks=384, page_bytes=64 << 10, engine_blocks=520)
     check_prediction(run, scenario, MAX_DENSE_ERROR, tmp_path)

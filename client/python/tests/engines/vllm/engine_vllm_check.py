@@ -43,14 +43,14 @@ def offloading(**settings: Any) -> dict[str, Any]:
 
 
 class TestVLLM:
-    """A dense model, with an API key and with audits, which shorten the first hits."""
+    """A dense model, with an API key and with spot checks, which shorten the first hits."""
 
     KEY = "--api-key=secret"
 
     @pytest.fixture(scope="class")
     @classmethod
     def engine(cls, node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VLLM]:
-        transfer = transfer_config(node.socket, load_mode="copy", audit="report")
+        transfer = transfer_config(node.socket, load_mode="copy", spot_check="report")
         with running(VLLM(node, tmp_path_factory.mktemp("vllm"), engine_models.llama, transfer, cls.KEY)) as server:
             server.headers["Authorization"] = "Bearer secret"
             yield server
@@ -58,8 +58,8 @@ class TestVLLM:
     def test_healthy_engine_keeps_its_pages_in_kvtier(self, engine: VLLM, node: Node) -> None:
         prompt, output = AdapterChecks().store(engine, node)
         assert check(engine, self.KEY)[0] == RIGHT
-        assert engine.metrics()["kvtier_audits"] > 0
-        assert engine.generate(prompt) == (output, CACHED_TOKENS - 32)  # less the audited block
+        assert engine.metrics()["kvtier_spot_checks"] > 0
+        assert engine.generate(prompt) == (output, CACHED_TOKENS - 32)  # less the spot-checked block
 
     @pytest.mark.parametrize("fault", ["stale layer", "nan"])
     def test_faulty_load(self, engine: VLLM, plant: Plant, fault: str) -> None:
@@ -104,7 +104,7 @@ def test_vllm_recurrent_state(node: Node, tmp_path: Path, plant: Plant) -> None:
 
 
 def test_vllm_windows_read_in_place(node: Node, tmp_path: Path) -> None:
-    transfer = transfer_config(node.socket, audit="enforce")
+    transfer = transfer_config(node.socket, spot_check="enforce")
     with running(VLLM(node, tmp_path, alternating_window_model, transfer)) as engine:
         assert check(engine)[0] == RIGHT
         assert engine.metrics()["kvtier_in_place_bytes"] > 0

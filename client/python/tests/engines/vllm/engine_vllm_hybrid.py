@@ -283,10 +283,10 @@ def test_draft_window_hits_as_in_vllm(start: Start, node: Node, target: str) -> 
 
 
 @since_0_36
-def test_hit_with_a_draft_window_is_audited(start: Start, node: Node) -> None:
-    engine = start(node, [Layer(), Layer("dflash")], engine={"max_num_batched_tokens": 512}, audit="report")
+def test_hit_with_a_draft_window_is_spot_checked(start: Start, node: Node) -> None:
+    engine = start(node, [Layer(), Layer("dflash")], engine={"max_num_batched_tokens": 512}, spot_check="report")
     assert engine.run(prompt(330)) + engine.run(prompt(330)) == [0, 288]
-    assert (engine.metric("audits"), engine.metric("audit_mismatches")) == (1, 0)
+    assert (engine.metric("spot_checks"), engine.metric("spot_check_mismatches")) == (1, 0)
 
 
 @since_0_36

@@ -6,7 +6,7 @@ how far a prefetch from its disk has come, are beyond its control.
 
 These must hold:
 
-- Bytes: the model reads only what it would have computed, and no audit disagrees.
+- Bytes: the model reads only what it would have computed, and no spot check disagrees.
 - Progress: every request ends.
 - Leaks: an idle engine holds no block, mapping, lease or place in the node's queues.
 - Hits: unless a fault explains it, a conversation's next turn hits what docs/reference/models.md promises.
@@ -84,7 +84,7 @@ class Scenario:
             "settings": {
                 "load_mode": "in_place" if in_place else "copy",
                 "max_borrowed_bytes": rng.choice([96 << 10, 1 << 30]),
-                "audit": rng.choice(["enforce", "off"]),
+                "spot_check": rng.choice(["enforce", "off"]),
                 "trust_requests": True,
             },
         }
@@ -139,7 +139,7 @@ class Traffic:
 
     def run(self) -> None:
         rng, losses = self.rng, self.scenario.losses
-        pools = ("lookup", "prefetch", "load", "fetch", "computed", "audit")
+        pools = ("lookup", "prefetch", "load", "fetch", "computed", "spot_check")
         speeds = {f"kvtier-{pool}": rng.choice([0.1, 0.4, 1]) for pool in pools}
         self.rig.is_due = lambda task: rng.random() < speeds[task.pool]
         self.rig.fails_fetch = lambda _: rng.random() < self.scenario.load_failures
@@ -289,12 +289,12 @@ class Traffic:
             assert sent.engine.cached_tokens[sent.request.request_id].num_cached_tokens == hit
 
     def probe(self, prompt: list[int]) -> int:
-        """Return a prompt's hit in the node, whose bytes the worker checks. It includes an audited block."""
+        """Return a prompt's hit in the node, whose bytes the worker checks. It includes a spot-checked block."""
         engine = self.engines[-1]
         engine.wipe(fill=self.fill)
-        audited = engine.metric("audit_tokens")
+        spot_checked = engine.metric("spot_check_tokens")
         request = engine.send(prompt, params=NO_STORE)
-        return engine.hits(request)[0] + engine.metric("audit_tokens") - audited
+        return engine.hits(request)[0] + engine.metric("spot_check_tokens") - spot_checked
 
     def promised_hit(self, sent: Sent) -> int:
         request = sent.request
@@ -335,12 +335,12 @@ class Traffic:
             assert engine.connector_scheduler._virtual_blocks.size == 0
             if "nan" not in self.scenario.losses:
                 assert engine.metric("nan_blocks") == 0, "memory that nothing had written was offered for a save"
-                assert engine.metric("audit_mismatches") == 0
+                assert engine.metric("spot_check_mismatches") == 0
         assert not self.rig.open_loads
         eventually("all leases to end", lambda: lease_count(self.node) == 0)
 
     def count_events(self) -> dict[str, int]:
-        metrics = ("loads", "failed_loads", "shared_loads", "stalls", "audits", "in_place_bytes", "nan_blocks")
+        metrics = ("loads", "failed_loads", "shared_loads", "stalls", "spot_checks", "in_place_bytes", "nan_blocks")
         metrics += ("admitted_loads", "declined_loads")
         return {name: sum(engine.metric(name) for engine in self.engines) for name in metrics} | {
             "requests": len(self.sent),

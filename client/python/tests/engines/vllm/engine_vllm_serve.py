@@ -152,12 +152,17 @@ def weights(tmp_path: Path) -> str:
     return str(tmp_path / "model")
 
 
-def guide_flags(audits: bool = False) -> list[str]:
-    """Return the flags of the vLLM guide's command, with timeouts for a busy machine. Audits would shorten hits."""
+def guide_flags(spot_checks: bool = False) -> list[str]:
+    """Return the flags of the vLLM guide's command, with timeouts for a busy machine.
+
+    Spot checks are off by default, because they would shorten hits.
+    """
     command = re.search(r"```sh\nvllm serve MODEL (.*?)```", (ROOT / "docs/guides/vllm.md").read_text(), re.DOTALL)
     assert command is not None
     *flags, transfer = shlex.split(command[1])
-    settings = {"kvtier.stall_timeout": 20, "kvtier.fetch_timeout": 20} | ({} if audits else {"kvtier.audit": "off"})
+    settings = {"kvtier.stall_timeout": 20, "kvtier.fetch_timeout": 20} | (
+        {} if spot_checks else {"kvtier.spot_check": "off"}
+    )
     return [*flags, json.dumps(json.loads(transfer) | {"kv_connector_extra_config": settings})]
 
 
@@ -181,17 +186,17 @@ def router_hit(node: Node, model: str, ids: list[int]) -> int:
 
 def test_guide_serve_command(node: Node, weights: str, tmp_path: Path) -> None:
     ids = [token % 256 for token in prompt(TOKENS, seed=1)]
-    with contextlib.closing(Server(node, weights, tmp_path, guide_flags(audits=True))) as server:
+    with contextlib.closing(Server(node, weights, tmp_path, guide_flags(spot_checks=True))) as server:
         eventually("vLLM to be ready", server.ready, 600)
         with server.counting() as cold:
             cold_tokens = server.complete(ids)
         with server.counting() as warm:
             assert server.complete(ids) == cold_tokens
 
-        # The engine audits its first hits, so it computes their last block.
+        # The engine spot-checks its first hits, so it computes their last block.
         assert (cold["kvtier_hit_tokens"], warm["kvtier_hit_tokens"]) == (0, CACHED_TOKENS - BLOCK_TOKENS)
-        eventually("the audit", lambda: server.metrics()["kvtier_audits"] == 1)
-        assert server.metrics()["kvtier_audit_mismatches"] == 0
+        eventually("the spot check", lambda: server.metrics()["kvtier_spot_checks"] == 1)
+        assert server.metrics()["kvtier_spot_check_mismatches"] == 0
         assert metric_total(node, "kvtier_cache_hit_tokens_total") == CACHED_TOKENS
         assert router_hit(node, weights, ids) == CACHED_TOKENS
         assert "kvtier: caching" in server.log()

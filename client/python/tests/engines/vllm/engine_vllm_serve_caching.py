@@ -46,7 +46,7 @@ def server(shared_node: Node, tmp_path_factory: pytest.TempPathFactory) -> Itera
     flags = ["--enforce-eager", "--max-model-len=1024", "--served-model-name=m", "--enable-scale-out"]
     flags += ["--middleware", "kvtier.vllm.middleware.PromptCaching"]
     flags += ["--chat-template", TEMPLATE]
-    config = transfer_config(shared_node.socket, trust_requests=True, audit="off")
+    config = transfer_config(shared_node.socket, trust_requests=True, spot_check="off")
     flags += ["--kv-transfer-config", json.dumps(config)]
     with mock.patch.dict(os.environ, VLLM_ENABLE_RESPONSES_API_STORE="1"):
         started = Server(shared_node, str(directory / "model"), directory, flags)

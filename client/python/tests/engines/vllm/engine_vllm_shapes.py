@@ -91,8 +91,8 @@ def documented_row(model: Model, engine: CudaEngine, saved: float) -> str:
         hits += f"; {layout.block_tokens} at a prompt's end"
         size = f"{lasting / layout.block_tokens / 1024:.1f} KiB"
         size += f", and {sum(part.page_bytes for part in layout.parts) >> 20} MiB per prompt"
-    audited = "no" if worker.comparer.obstacle else "yes"
-    cells = [model.name, "vLLM", " ".join(flags) or "none", model.draft.get("method", "none"), hits, size, audited]
+    spot_checked = "no" if worker.comparer.obstacle else "yes"
+    cells = [model.name, "vLLM", " ".join(flags) or "none", model.draft.get("method", "none"), hits, size, spot_checked]
     cells.append(worker.nan_coverage.partition(" (")[0])
     return f"| {' | '.join(cells)} | shapes, simulated {model.gpu} |"
 

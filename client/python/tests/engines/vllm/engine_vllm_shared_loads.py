@@ -23,9 +23,9 @@ LARGE = {"max_model_len": 4096, "num_gpu_blocks_override": 800}
     ("model", "options"),
     [
         ("dense", {}),
-        ("dense", {"settings": {"audit": "enforce"}}),
+        ("dense", {"settings": {"spot_check": "enforce"}}),
         ("window", {}),
-        ("gemma", {"settings": {"audit": "enforce"}}),
+        ("gemma", {"settings": {"spot_check": "enforce"}}),
         ("qwen", {}),
         ("qwen", {"prefix_match_unit": 8}),
     ],

@@ -194,11 +194,11 @@ def test_handover_is_a_transfer(rig: Rig, nodes: Nodes, tmp_path: Path, model: s
     assert hit(decode, text(257, 256)) == decode.metric("hit_tokens") == 256
 
 
-def test_audited_block_of_a_handover_is_no_hit(rig: Rig, nodes: Nodes) -> None:
+def test_spot_checked_block_of_a_handover_is_no_hit(rig: Rig, nodes: Nodes) -> None:
     node = nodes()
-    prefill, decode = rig.start(node), rig.start(node, settings={"audit": "report"})
+    prefill, decode = rig.start(node), rig.start(node, settings={"spot_check": "report"})
     assert hand_over(prefill, decode, text(257)) == (0, 256 - BLOCK)
-    assert decode.metric("audits") > 0
+    assert decode.metric("spot_checks") > 0
     assert " 0 of 256 requested tokens" in answers(node, decode)
 
 

@@ -1,7 +1,7 @@
 """Counts what traffic costs with kvtier and with OffloadingConnector, and checks the published table.
 
 vLLM's scheduler, a worker and CUDA tensors run together, on the recording CUDA runtime. The cache is
-that of one rank of a 70B model at TP=8. Audits are off, because that runtime moves no bytes.
+that of one rank of a 70B model at TP=8. Spot checks are off, because that runtime moves no bytes.
 """
 
 from __future__ import annotations
@@ -220,19 +220,19 @@ def test_kvtier_costs_what_is_published(
 
 
 def test_worker_uses_only_its_own_gpu(weights: str, nodes: Nodes) -> None:
-    """A save, an audit, a load from RAM and one from disk each run on other threads."""
+    """A save, a spot check, a load from RAM and one from disk each run on other threads."""
     recording_cuda.configure()
     node = nodes(nvme="64MiB")
-    engine = SimulatedEngine(weights, node.socket, overlap=True, load_mode="copy", audit="report")
+    engine = SimulatedEngine(weights, node.socket, overlap=True, load_mode="copy", spot_check="report")
     with contextlib.closing(engine):
         assert recording_cuda.take_counts()["bytes to host"] > 0, "the round trip loads the kernels before serving"
         (worker,) = engine.workers
         _caches, worker.caches = worker.caches, {}
         assert engine.run(prompt(100), prompt(100, 1)) + engine.run(prompt(100)) == [0, 0, 80]
-        assert engine.metric("audits") == 1
+        assert engine.metric("spot_checks") == 1
 
-        # No bytes move here, so an audit compares whatever its buffer held, and that decides whether the same
-        # page is audited again. A page that has had no audit always gets one.
+        # No bytes move here, so a spot check compares whatever its buffer held, and that decides whether the same
+        # page is spot-checked again. A page that has had no spot check always gets one.
         node.stop()
         node.start()
         engine.wait_attached()

@@ -154,13 +154,13 @@ def test_preemption_changes_no_usage(start: Start, node: Node) -> None:
     assert engine.run(prompt(330)) == [320]
 
 
-def test_audited_block_is_not_cached(start: Start, node: Node) -> None:
-    engine, counts = start(node, audit="enforce"), []
+def test_spot_checked_block_is_not_cached(start: Start, node: Node) -> None:
+    engine, counts = start(node, spot_check="enforce"), []
     for _ in range(3):
         counts.append(cached_tokens(engine, ask(engine, prompt(100))))
         engine.clear_vllm_cache()
     assert counts == [0, 64, 96]
-    assert engine.metric("audits") == 1
+    assert engine.metric("spot_checks") == 1
 
 
 def test_middleware_fits_this_release() -> None:

@@ -47,10 +47,10 @@ def test_saves_and_loads_wait_for_the_device(model: Stream, start: Start, node: 
     assert [run(writer, model), run(reader, model)] == [0, 160]
 
 
-def test_audit_waits_for_the_device(model: Stream, start: Start, node: Node) -> None:
-    engine = start(node, overlap=True, audit="enforce")
+def test_spot_check_waits_for_the_device(model: Stream, start: Start, node: Node) -> None:
+    engine = start(node, overlap=True, spot_check="enforce")
     assert [run(engine, model), run(engine, model)] == [0, 128]
-    assert (engine.metric("audits"), engine.metric("audit_mismatches")) == (1, 0)
+    assert (engine.metric("spot_checks"), engine.metric("spot_check_mismatches")) == (1, 0)
 
 
 @pytest.mark.usefixtures("model")

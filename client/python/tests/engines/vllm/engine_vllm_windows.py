@@ -90,7 +90,7 @@ def stored(engine: SteppedEngine, request: Request, part: int = 1) -> list[int]:
     return list(filter(has_page, range(len(request.block_hashes))))
 
 
-# What is saved. The window of the model "window" has three blocks, and one more is saved for audits.
+# What is saved. The window of the model "window" has three blocks, and one more is saved for spot checks.
 
 
 @pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
@@ -202,15 +202,15 @@ def test_next_question_on_a_long_document_hits(rig: Rig, node: Node, document: i
 
 
 @pytest.mark.parametrize("model", WINDOWED)
-def test_hits_at_both_ends_are_audited(rig: Rig, node: Node, model: str) -> None:
-    engine = start_on_full_node(rig, node, model, settings={"audit": "enforce"})
+def test_hits_at_both_ends_are_spot_checked(rig: Rig, node: Node, model: str) -> None:
+    engine = start_on_full_node(rig, node, model, settings={"spot_check": "enforce"})
     requests = [serve(engine, text(390, 1))]
     deliver_reports(engine)  # the first lookup tells the node that a window of one page is no recurrent state
     requests.append(serve(engine, text(130, 2), new=260))
     evict_spare_pages(node, engine)
     for request in requests:
         serve(engine, request.all_token_ids)
-    assert (engine.metric("audits"), engine.metric("audit_mismatches")) == (2, 0)
+    assert (engine.metric("spot_checks"), engine.metric("spot_check_mismatches")) == (2, 0)
 
 
 PROMISES = {

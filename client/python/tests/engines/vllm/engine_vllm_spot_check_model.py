@@ -1,7 +1,7 @@
-"""Tests audits with SmolLM2-135M-Instruct in bf16 on real CPU kernels.
+"""Tests spot checks with SmolLM2-135M-Instruct in bf16 on real CPU kernels.
 
 An engine that has stopped its cache stays so, and each therefore runs in its own process:
-engine_vllm_audit_model.py CHECKPOINT SOCKET SCENARIO
+engine_vllm_spot_check_model.py CHECKPOINT SOCKET SCENARIO
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from kvtier._integration import blocks
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PAGE_SHAPE = (30, 3, -1)  # layers, heads, bytes
 HITS = 20
-AUDITS = 500
+SPOT_CHECKS = 500
 
 # Faults of the engine that writes the pages, and of the one that reads them.
 WRONG_PAGES = {
@@ -71,7 +71,7 @@ def stored(run: Run) -> None:
 def test_fault_stops_the_cache_within_20_hits(run: Run, fault: str) -> None:
     result = run(fault)
     print(fault, result)
-    assert result["audit_stopped"] == 1
+    assert result["spot_check_stopped"] == 1
     assert result["cached"][-1] == 0 < result["cached"][0]
 
 
@@ -79,8 +79,8 @@ def test_correct_pages_raise_no_alarm(run: Run) -> None:
     """Whether batches round differently depends on the CPU's kernels. With some, every error is 0."""
     result = run("correct")
     print("quantiles 0, 0.5, 0.9, 0.99 and 1:", np.quantile(result["errors"], [0, 0.5, 0.9, 0.99, 1]))
-    assert result["audits"] >= AUDITS
-    assert result.get("audit_mismatches", 0) == 0
+    assert result["spot_checks"] >= SPOT_CHECKS
+    assert result.get("spot_check_mismatches", 0) == 0
 
 
 # The engines' processes.
@@ -98,12 +98,12 @@ def fault_prompts(weights: str, fault: str) -> list[list[int]]:
 
 def start(weights: str, socket: str, **settings: Any) -> Any:
     transfer = transfer_config(socket, **settings)
-    del transfer["kv_connector_extra_config"]["kvtier.audit"]
+    del transfer["kv_connector_extra_config"]["kvtier.spot_check"]
     return start_engine(weights, socket, dtype="bfloat16", max_num_seqs=8, kv_transfer_config=transfer)
 
 
 def complete(llm: Any, prompts: list[list[int]], new: list[int]) -> list[Any]:
-    """Run the prompts together, and wait for their saves and audits."""
+    """Run the prompts together, and wait for their saves and spot checks."""
     batch = [{"prompt_token_ids": prompt} for prompt in prompts]
     outputs = llm.generate(batch, [sampling(count, None) for count in new], use_tqdm=False)
     step_until_idle(llm)
@@ -151,7 +151,7 @@ def read(weights: str, socket: str, fault: str) -> dict[str, Any]:
     llm = start(weights, socket, load_mode={"no copy": "copy", "no mapping": "in_place"}.get(fault, "auto"))
     if fault == "no copy":
         mock.patch.object(blocks.HostCopier, "load").start()
-    elif fault == "no mapping":  # only the computed block shows this, because the audited page is copied
+    elif fault == "no mapping":  # only the computed block shows this, because the spot-checked page is copied
         mock.patch("kvtier.vllm.inplace.table.PageTable._write").start()
 
     cached: list[int] = []
@@ -162,29 +162,29 @@ def read(weights: str, socket: str, fault: str) -> dict[str, Any]:
     return metrics(llm) | {"cached": cached}
 
 
-def audit_correct_pages(weights: str, socket: str) -> dict[str, Any]:
-    """Audit prompt and reply blocks, in batches that mix prefills, cut at any token, with decodes."""
+def spot_check_correct_pages(weights: str, socket: str) -> dict[str, Any]:
+    """Spot-check prompt and reply blocks, in batches that mix prefills, cut at any token, with decodes."""
     llm = start(weights, socket)
     prompts = documents(weights, 32, 5 * BLOCK, "no alarm")
     outputs = complete(llm, prompts, [BLOCK + 8] * len(prompts))
     histories = [prompt + list(output.outputs[0].token_ids) for prompt, output in zip(prompts, outputs, strict=True)]
 
-    from kvtier.vllm.audit import Auditor
+    from kvtier.vllm.spot_check import SpotChecker
 
     rng = random.Random(0)
-    with mock.patch.object(Auditor, "on_report", autospec=True, side_effect=Auditor.on_report) as on_report:
-        for _ in range(AUDITS):
-            if metrics(llm).get("audits", 0) >= AUDITS:
+    with mock.patch.object(SpotChecker, "on_report", autospec=True, side_effect=SpotChecker.on_report) as on_report:
+        for _ in range(SPOT_CHECKS):
+            if metrics(llm).get("spot_checks", 0) >= SPOT_CHECKS:
                 break
             assert llm.reset_prefix_cache()
-            scheduler(llm).connector.scheduler._auditor._samplers.clear()  # every batch is the first
+            scheduler(llm).connector.scheduler._spot_checker._samplers.clear()  # every batch is the first
             batch = [ids[: rng.randint(2, 6) * BLOCK + rng.randint(1, 7)] for ids in rng.sample(histories, 8)]
             complete(llm, batch, [rng.randint(1, 3) for _ in batch])
     return metrics(llm) | {"errors": [call.args[2] for call in on_report.call_args_list]}
 
 
 def main(weights: str, socket: str, scenario: str) -> None:
-    special = {"store": store, "correct": audit_correct_pages}
+    special = {"store": store, "correct": spot_check_correct_pages}
     result = special[scenario](weights, socket) if scenario in special else read(weights, socket, scenario)
     print("RESULT", json.dumps(result))
 
