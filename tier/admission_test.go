@@ -103,18 +103,18 @@ func TestWaitingLoadFindsEvictedBlocksOnPeers(t *testing.T) {
 	})
 }
 
-// A prompt of five times RAM arrives whole, in windows, and counts no miss.
-func TestWindowedFetch(t *testing.T) {
+// A prompt of five times RAM arrives whole, in chunks, and counts no miss.
+func TestChunkedFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cache, chains := openWithPromptsOnDisk(t, 1, 320)
 		hashes := chains[0]
-		probe := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Windowed: true, ResidentOnly: true})
+		probe := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Chunked: true, ResidentOnly: true})
 		if probe.Release(); probe.UsableBlocks != 0 || len(probe.Misses) > 0 {
 			t.Fatalf("probe: got %d blocks and misses %v, want neither", probe.UsableBlocks, probe.Misses)
 		}
 
 		for first := 0; first < len(hashes); {
-			req := tier.FetchRequest{Hashes: hashes[first:], FirstBlock: first, Windowed: true}
+			req := tier.FetchRequest{Hashes: hashes[first:], FirstBlock: first, Chunked: true}
 			pinned := cache.fetch(timeoutContext(t, time.Minute), req)
 			if pinned.Release(); pinned.UsableBlocks != 8 || len(pinned.Misses) > 0 {
 				t.Fatalf("block %d: got %d blocks and misses %v, want 8", first, pinned.UsableBlocks, pinned.Misses)
@@ -124,7 +124,7 @@ func TestWindowedFetch(t *testing.T) {
 
 		absent := cache.fetch(
 			timeoutContext(t, time.Minute),
-			tier.FetchRequest{Hashes: promptHashes(9, 4), Windowed: true},
+			tier.FetchRequest{Hashes: promptHashes(9, 4), Chunked: true},
 		)
 		if absent.Release(); len(absent.Misses) != 1 || absent.Misses[0].Reason != paging.ReasonNotFound {
 			t.Errorf("got misses %v, want ReasonNotFound", absent.Misses)
@@ -132,8 +132,8 @@ func TestWindowedFetch(t *testing.T) {
 	})
 }
 
-// The end of a prompt is among the oldest blocks of a full node, and survives the windows that are loaded before it.
-func TestWindowsDoNotEvictTheRestOfTheirPrompt(t *testing.T) {
+// The end of a prompt is among the oldest blocks of a full node, and survives the chunks that are loaded before it.
+func TestChunksDoNotEvictTheRestOfTheirPrompt(t *testing.T) {
 	for _, policy := range []string{"default", "lru"} {
 		withBorrower(t, tier.Config{RAMPolicy: policy}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
 			hashes := promptHashes(1, 48)
@@ -148,19 +148,19 @@ func TestWindowsDoNotEvictTheRestOfTheirPrompt(t *testing.T) {
 			if stored <= 40 {
 				t.Fatalf("%s: only %d blocks are stored before the load", policy, stored)
 			}
-			cache.readInWindows(hashes[:stored])
+			cache.readInChunks(hashes[:stored])
 		})
 	}
 }
 
-// Other prompts do not push a prompt off the disk between its windows, unless the load has ended.
+// Other prompts do not push a prompt off the disk between its chunks, unless the load has ended.
 func TestRestOfPromptIsKeptWhileItLoads(t *testing.T) {
 	for name, test := range map[string]struct {
 		residentOnly bool
 		pause        time.Duration
 		misses, want bool
 	}{
-		"after a window":           {want: true},
+		"after a chunk":            {want: true},
 		"after the resident pages": {residentOnly: true, want: true},
 		"the caller is gone":       {pause: time.Minute},
 		"after a miss":             {misses: true},
@@ -171,7 +171,7 @@ func TestRestOfPromptIsKeptWhileItLoads(t *testing.T) {
 			hashes := promptHashes(1, 32)
 			cache.putOnDiskOnly(hashes)
 
-			req := tier.FetchRequest{Hashes: hashes, Windowed: true, ResidentOnly: test.residentOnly}
+			req := tier.FetchRequest{Hashes: hashes, Chunked: true, ResidentOnly: test.residentOnly}
 			cache.fetch(t.Context(), req).Release()
 			if test.misses {
 				req.Hashes, req.FirstBlock = append(promptHashes(2, 1), hashes[8:]...), 7
@@ -194,7 +194,7 @@ func TestRestOfPromptIsKeptWhileItLoads(t *testing.T) {
 // A long prompt whose head fills RAM does not wait for the room that its own pages take.
 func TestResidentHeadDoesNotWait(t *testing.T) {
 	const resident = 54
-	for name, windowed := range map[string]bool{"whole": false, "windowed": true} {
+	for name, chunked := range map[string]bool{"whole": false, "chunked": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				cache, chains := openWithPromptsOnDisk(t, 2, 96)
@@ -203,7 +203,7 @@ func TestResidentHeadDoesNotWait(t *testing.T) {
 				cache.fetchPrefixLen(chains[0][:resident])
 
 				result := make(chan *tier.PinnedPages, 1)
-				req := tier.FetchRequest{Hashes: chains[0], Windowed: windowed}
+				req := tier.FetchRequest{Hashes: chains[0], Chunked: chunked}
 				go func() { result <- cache.fetch(timeoutContext(t, time.Hour), req) }()
 				time.Sleep(time.Minute)
 				if len(result) == 0 {
@@ -212,7 +212,7 @@ func TestResidentHeadDoesNotWait(t *testing.T) {
 
 				pinned := <-result
 				defer pinned.Release()
-				if got := pinned.UsableBlocks; got < resident || (windowed && got > resident) {
+				if got := pinned.UsableBlocks; got < resident || (chunked && got > resident) {
 					t.Errorf("got %d blocks with %d resident", got, resident)
 				}
 			})

@@ -57,19 +57,19 @@ func (cache *testCache) countAnnounced() int {
 	return len(stored)
 }
 
-// readInWindows reads a prompt as an engine that copies does, and returns the size of each window.
-func (cache *testCache) readInWindows(hashes []paging.BlockHash) (windows []int) {
+// readInChunks reads a prompt as an engine that copies does, and returns the size of each chunk.
+func (cache *testCache) readInChunks(hashes []paging.BlockHash) (chunks []int) {
 	cache.t.Helper()
 	for first := 0; first < len(hashes); {
-		req := tier.FetchRequest{Hashes: hashes[first:], FirstBlock: first, Windowed: true}
+		req := tier.FetchRequest{Hashes: hashes[first:], FirstBlock: first, Chunked: true}
 		pinned := cache.fetch(cache.t.Context(), req)
 		if pinned.Release(); pinned.UsableBlocks == 0 {
 			cache.t.Fatalf("block %d missed: %v", first, pinned.Misses)
 		}
 		first += pinned.UsableBlocks
-		windows = append(windows, pinned.UsableBlocks)
+		chunks = append(chunks, pinned.UsableBlocks)
 	}
-	return windows
+	return chunks
 }
 
 // prefetchAll prefetches a prompt into RAM, and waits for it.
@@ -180,7 +180,7 @@ func TestBorrowingDoesNotDependOnTheCopy(t *testing.T) {
 	hashes := promptHashes(1, 8)
 	steps := map[byte]func(*testCache){
 		'r': func(c *testCache) { c.fetchPrefixLen(hashes) },
-		'w': func(c *testCache) { c.readInWindows(hashes) },
+		'w': func(c *testCache) { c.readInChunks(hashes) },
 		's': func(c *testCache) { c.putPrefix(hashes) },
 		't': func(c *testCache) { c.touch(hashes) },
 		'p': func(c *testCache) {
@@ -360,26 +360,26 @@ func (cache *testCache) fillWithOwnPrompts(firstID int) (hashes []paging.BlockHa
 	return hashes
 }
 
-// However much a full node borrows, it loses one small window of its own blocks.
+// However much a full node borrows, it loses one small chunk of its own blocks.
 func TestBorrowedBlocksAreEvictedFirst(t *testing.T) {
 	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		own := cache.fillWithOwnPrompts(100)
 		before := cache.countOwned(own)
-		const window = 4
+		const chunk = 4
 		for id := range 32 {
-			peer.putPrefix(promptHashes(200+id, 16*window))
-			cache.readInWindows(promptHashes(200+id, 16*window))
+			peer.putPrefix(promptHashes(200+id, 16*chunk))
+			cache.readInChunks(promptHashes(200+id, 16*chunk))
 		}
-		if lost := before - cache.countOwned(own); lost != window {
-			t.Errorf("%d own blocks were evicted, want %d", lost, window)
+		if lost := before - cache.countOwned(own); lost != chunk {
+			t.Errorf("%d own blocks were evicted, want %d", lost, chunk)
 		}
 
 		// However long they have been idle, a prefetch does not replace last copies with borrowed ones.
 		time.Sleep(time.Minute)
 		peer.putPrefix(promptHashes(9, 32))
 		cache.prefetchAll(promptHashes(9, 32))
-		if lost := before - cache.countOwned(own); lost != window {
-			t.Errorf("%d own blocks were evicted after a prefetch, want %d", lost, window)
+		if lost := before - cache.countOwned(own); lost != chunk {
+			t.Errorf("%d own blocks were evicted after a prefetch, want %d", lost, chunk)
 		}
 	})
 }
@@ -446,11 +446,11 @@ func TestPrefetchIntoAFullIndex(t *testing.T) {
 	}
 }
 
-// Windows are small only on a node without disks, and a load has at most sixteen.
-func TestWindowsOfBorrowedBlocks(t *testing.T) {
+// Chunks are small only on a node without disks, and a load has at most sixteen.
+func TestChunksOfBorrowedBlocks(t *testing.T) {
 	for name, test := range map[string]struct {
-		hasDisk, isFull     bool
-		blocks, wantWindows int
+		hasDisk, isFull    bool
+		blocks, wantChunks int
 	}{
 		"free RAM":               {false, false, borrowerBlocks / 8, 16},
 		"full RAM":               {false, true, borrowerBlocks / 8, 16},
@@ -464,8 +464,8 @@ func TestWindowsOfBorrowedBlocks(t *testing.T) {
 			}
 			hashes := promptHashes(1, test.blocks)
 			peer.putPrefix(hashes)
-			if windows := cache.readInWindows(hashes); len(windows) != test.wantWindows {
-				t.Errorf("%s: got windows of %v blocks, want %d windows", name, windows, test.wantWindows)
+			if chunks := cache.readInChunks(hashes); len(chunks) != test.wantChunks {
+				t.Errorf("%s: got chunks of %v blocks, want %d chunks", name, chunks, test.wantChunks)
 			}
 		})
 	}
@@ -490,14 +490,14 @@ func TestRepeatedlyBorrowedPrefixIsAdopted(t *testing.T) {
 			peer.putPrefix(promptHashes(0, 2*prefixBlocks))
 			reads := 0
 			for round := 1; round <= 20 && reads == 0; round++ {
-				cache.readInWindows(promptHashes(0, prefixBlocks+round/test.growsEvery*test.growth))
+				cache.readInChunks(promptHashes(0, prefixBlocks+round/test.growsEvery*test.growth))
 				if cache.countOwned(promptHashes(0, prefixBlocks)) == prefixBlocks {
 					reads = round
 				}
 
 				if other := promptHashes(round, test.borrowedBetween); len(other) > 0 {
 					peer.putPrefix(other)
-					cache.readInWindows(other)
+					cache.readInChunks(other)
 				}
 				cache.fillWithOwnPrompts(100 * round)
 			}
@@ -623,7 +623,7 @@ func TestEvictedBorrowedBlocksAreReadAgain(t *testing.T) {
 		withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
 			peer.putPrefix(hashes)
 			peer.putPrefix(promptHashes(2, 8))
-			cache.readInWindows(hashes)
+			cache.readInChunks(hashes)
 			cache.fillWithOwnPrompts(100)
 
 			peer.beforeRead = func(context.Context, tier.RemotePage) error { time.Sleep(time.Millisecond); return nil }
@@ -744,12 +744,12 @@ func TestBlocksFromTheStoreAreAdopted(t *testing.T) {
 	})
 }
 
-// One call is enough for a prompt of several windows, even while queued requests hold the budget for prefetches.
+// One call is enough for a prompt of several chunks, even while queued requests hold the budget for prefetches.
 func TestRefetchNeedsNoPrefetchBudget(t *testing.T) {
 	withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		hashes, queued := promptHashes(1, borrowerBlocks/2), promptHashes(2, borrowerBlocks/4)
 		peer.putPrefix(hashes)
-		cache.readInWindows(hashes)
+		cache.readInChunks(hashes)
 		cache.fillWithOwnPrompts(100)
 		cache.putPrefix(queued)
 		defer cache.prefetchAll(queued).Cancel()

@@ -33,6 +33,7 @@
 //	copy      the pages that one block has in one level
 //	row       one block of a request; its columns are the requested parts
 //	load      the reads of one hit, on all ranks; admitted once, then served in order (loads.go)
+//	chunk     the rows that one fetch of a long prefix returns; the caller releases it and asks for the next
 //	spare     a window page or recurrent state that no request is likely to need again
 //	mark      an exclusive engine's notice that it holds a block (engines.go)
 //

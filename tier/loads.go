@@ -8,7 +8,7 @@ import (
 )
 
 // This file tracks loads. A load is all the reads of one hit: its prefetch, and the fetches of every rank and
-// window. forecast.go decides whether it should start, lane.go serves it in order, and admission.go limits the RAM
+// chunk. forecast.go decides whether it should start, lane.go serves it in order, and admission.go limits the RAM
 // that it holds while it waits. ADR 44 has the reasons.
 
 // Load identifies the reads of one hit. The zero value stands for a read that belongs to none.
@@ -24,7 +24,7 @@ const (
 	maxAdmittedLoads = 1024
 	maxLoadLifetime  = 10 * time.Minute
 
-	// maxLoadPause covers the time from a load's admission to its first fetch, and from one window to the next.
+	// maxLoadPause covers the time from a load's admission to its first fetch, and from one chunk to the next.
 	maxLoadPause = 2 * time.Second
 
 	// maxEndedLoads is how many of a tenant's ended loads are remembered.
@@ -151,7 +151,7 @@ func (t *loadTable) removeReader(f *fetch) {
 // isPrefetching reports whether a load has a reader that goes on without waiting for the engine, as its prefetch does.
 func (t *loadTable) isPrefetching(load Load) bool {
 	for f := range t.readers {
-		if f.req.Load.ID == load.ID && !f.req.Windowed {
+		if f.req.Load.ID == load.ID && !f.req.Chunked {
 			return true
 		}
 	}

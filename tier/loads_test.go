@@ -55,21 +55,21 @@ func dueIn(prompt int, d time.Duration) tier.Load {
 	return tier.Load{ID: uint64(prompt), Due: time.Now().Add(d)}
 }
 
-// load reads a prompt as an engine does, window by window on each rank, and returns the blocks that all ranks got.
+// load reads a prompt as an engine does, chunk by chunk on each rank, and returns the blocks that all ranks got.
 func (cache *testCache) load(prompt int, load tier.Load) int {
 	var ranks sync.WaitGroup
 	hashes, got := promptHashes(prompt, hitBlocks), make([]int, hitRanks)
 	for rank := range got {
 		ranks.Go(func() {
 			for got[rank] < len(hashes) {
-				window, _ := cache.timedFetch(5*time.Minute, tier.FetchRequest{
+				chunk, _ := cache.timedFetch(5*time.Minute, tier.FetchRequest{
 					Hashes: hashes[got[rank]:], FirstBlock: got[rank], Parts: paging.PartsOf(rank),
-					Windowed: true, Load: load,
+					Chunked: true, Load: load,
 				})
-				if window.UsableBlocks == 0 {
+				if chunk.UsableBlocks == 0 {
 					return
 				}
-				got[rank] += window.UsableBlocks
+				got[rank] += chunk.UsableBlocks
 			}
 		})
 	}
@@ -133,8 +133,8 @@ func TestLoadsFinishInOrder(t *testing.T) {
 
 func TestEngineCopiesWhileItsPrefetchReads(t *testing.T) {
 	for name, test := range map[string]struct {
-		prefetched  tier.Load
-		firstWindow int
+		prefetched tier.Load
+		firstChunk int
 	}{
 		"the load's own prefetch": {tier.Load{ID: 1}, hitBlocks / 8},
 		"another load's prefetch": {tier.Load{ID: 2, Due: time.Unix(1<<40, 0)}, hitBlocks},
@@ -151,9 +151,9 @@ func TestEngineCopiesWhileItsPrefetchReads(t *testing.T) {
 				defer prefetch.Cancel()
 
 				load := tier.Load{ID: 1}
-				request := tier.FetchRequest{Hashes: promptHashes(1, hitBlocks), Windowed: true, Load: load}
-				if window, _ := cache.timedFetch(time.Minute, request); window.UsableBlocks != test.firstWindow {
-					t.Errorf("the first window has %d blocks, want %d", window.UsableBlocks, test.firstWindow)
+				request := tier.FetchRequest{Hashes: promptHashes(1, hitBlocks), Chunked: true, Load: load}
+				if chunk, _ := cache.timedFetch(time.Minute, request); chunk.UsableBlocks != test.firstChunk {
+					t.Errorf("the first chunk has %d blocks, want %d", chunk.UsableBlocks, test.firstChunk)
 				}
 				if got := cache.load(1, load); got != hitBlocks {
 					t.Errorf("the load got %d of %d blocks", got, hitBlocks)
@@ -433,7 +433,7 @@ func TestNoLoadWaitsForADiskWithManyHungReads(t *testing.T) {
 	}
 }
 
-// A load of a set does not wait for a failing source once for every window of reads. A block that is merely gone
+// A load of a set does not wait for a failing source once for every round of reads. A block that is merely gone
 // costs no wait, so the load continues behind it.
 func TestLoadOfASetEndsAtAFailingSource(t *testing.T) {
 	const blocks, firstFailing = 200, 10

@@ -50,10 +50,10 @@ type FetchRequest struct {
 	Handover bool
 	// Spilled describes each block of a Migration that a peer is spilling to this node.
 	Spilled []OfferedBlock
-	// Windowed says that the caller will release the result and then ask for the rest of the prefix.
+	// Chunked says that the caller will release the result and then ask for the rest of the prefix.
 	// The fetch loads only a fraction of RAM at a time, and reports misses only if it may load
 	// pages and can return none. It needs ModePrefix.
-	Windowed bool
+	Chunked bool
 
 	// SkipHitStats leaves the request out of the token counts; see Traffic.
 	SkipHitStats bool

@@ -109,7 +109,7 @@ func (e *engine) load(hashes []paging.BlockHash, cached int) (hit int, _ error) 
 	}
 
 	for hit = cached; hit < end; {
-		loaded, err := e.loadWindow(hashes[hit:end], hit)
+		loaded, err := e.loadChunk(hashes[hit:end], hit)
 		if loaded == 0 {
 			return hit, err
 		}
@@ -118,12 +118,12 @@ func (e *engine) load(hashes []paging.BlockHash, cached int) (hit int, _ error) 
 	return hit, nil
 }
 
-func (e *engine) loadWindow(hashes []paging.BlockHash, first int) (loaded int, _ error) {
+func (e *engine) loadChunk(hashes []paging.BlockHash, first int) (loaded int, _ error) {
 	ctx, cancel := context.WithTimeout(e.ctx, fetchTimeout)
 	defer cancel()
 
 	ns := e.server.fleet.NamespaceID
-	req := tier.FetchRequest{Namespace: ns, Hashes: hashes, FirstBlock: first, Windowed: true}
+	req := tier.FetchRequest{Namespace: ns, Hashes: hashes, FirstBlock: first, Chunked: true}
 	pinned, err := e.server.Tiers.Fetch(ctx, req)
 	if err != nil {
 		return 0, err

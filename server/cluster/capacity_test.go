@@ -14,11 +14,11 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// serveInWindows loads a prompt as an engine that copies does, saves the rest, and returns the length of that rest.
-func (tc *testCluster) serveInWindows(node int, hashes []paging.BlockHash) (computed int) {
+// serveInChunks loads a prompt as an engine that copies does, saves the rest, and returns the length of that rest.
+func (tc *testCluster) serveInChunks(node int, hashes []paging.BlockHash) (computed int) {
 	first, parent := 0, paging.BlockHash{}
 	for first < len(hashes) {
-		req := tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes[first:], FirstBlock: first, Windowed: true}
+		req := tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes[first:], FirstBlock: first, Chunked: true}
 		pinned, err := tc.Nodes[node].Tiers.Fetch(tc.T.Context(), req)
 		if err != nil {
 			tc.T.Fatal(err)
@@ -83,7 +83,7 @@ func TestSimulatorPredictsThreeNodes(t *testing.T) {
 			}
 			withCluster(t, nodes, sized, func(_ *testing.T, tc *testCluster) {
 				for i, r := range trace.Requests {
-					computed += int64(tc.serveInWindows(nodeOf[i], hashesOf(r)))
+					computed += int64(tc.serveInChunks(nodeOf[i], hashesOf(r)))
 					time.Sleep(interval)
 				}
 				for _, node := range tc.Nodes {

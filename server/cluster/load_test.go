@@ -73,7 +73,7 @@ func (node *testNode) fetchRandom(rng *rand.Rand, ns paging.NamespaceID, chainID
 	// Half of the fetches are loads, of which some are aborted while they wait.
 	if rng.IntN(2) == 0 {
 		req.Load = tier.Load{ID: rng.Uint64() | 1, Due: time.Now().Add(timeout)}
-		req.Windowed = req.Mode == tier.ModePrefix
+		req.Chunked = req.Mode == tier.ModePrefix
 		node.withTiers(func(h *tier.Hierarchy) error {
 			time.AfterFunc(time.Duration(rng.IntN(50))*time.Millisecond, func() {
 				h.EndLoad(node.tc.Namespace.Tenant, req.Load.ID)

@@ -123,7 +123,7 @@ func (c *connectorModel) fetch(req tier.FetchRequest) int {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
-	req.Namespace, req.Windowed = c.node.tc.NamespaceID, true
+	req.Namespace, req.Chunked = c.node.tc.NamespaceID, true
 	pinned, err := c.node.Tiers.Fetch(ctx, req)
 	if err != nil {
 		c.node.tc.T.Fatal(err)

@@ -12,22 +12,22 @@ const (
 	// MaxBorrows bounds each half of a BorrowHistory, to about 30 MB. It covers 1 TiB of blocks of 2 MiB.
 	MaxBorrows = 1 << 19
 
-	// WindowDivisor limits one window of a windowed fetch to this fraction of the tenant's RAM.
-	WindowDivisor = 8
-	// On a node without disks, a window of borrowed blocks shrinks to 1/borrowWindows of the prompt, but not below
-	// 1/minWindowDivisor of the tenant's RAM.
-	borrowWindows    = 16
-	minWindowDivisor = 256
+	// ChunkDivisor limits one chunk of a chunked fetch to this fraction of the tenant's RAM.
+	ChunkDivisor = 8
+	// On a node without disks, a chunk of borrowed blocks shrinks to 1/borrowChunks of the prompt, but not below
+	// 1/minChunkDivisor of the tenant's RAM.
+	borrowChunks    = 16
+	minChunkDivisor = 256
 )
 
-// BorrowWindow returns the size of a window of borrowed blocks on a node without disks. ram is the tenant's limit.
+// BorrowChunk returns the size of a chunk of borrowed blocks on a node without disks. ram is the tenant's limit.
 //
-// The window does not grow into expendable space, because last copies would be evicted to replace that space. Nor
+// The chunk does not grow into expendable space, because last copies would be evicted to replace that space. Nor
 // is it a fixed fraction of RAM, because each fetch plans all remaining blocks, so that the cost of a load grows with
-// the square of its windows. A prompt of up to twice the RAM takes at most borrowWindows of them.
-func BorrowWindow(promptBlocks, blockSize, ram int64) int64 {
-	partOfPrompt := (promptBlocks + borrowWindows - 1) / borrowWindows * blockSize
-	return min(ram/WindowDivisor, max(partOfPrompt, ram/minWindowDivisor))
+// the square of its chunks. A prompt of up to twice the RAM takes at most borrowChunks of them.
+func BorrowChunk(promptBlocks, blockSize, ram int64) int64 {
+	partOfPrompt := (promptBlocks + borrowChunks - 1) / borrowChunks * blockSize
+	return min(ram/ChunkDivisor, max(partOfPrompt, ram/minChunkDivisor))
 }
 
 // BorrowHistory remembers the blocks that a tenant has borrowed lately. Its clock is the size borrowed, so

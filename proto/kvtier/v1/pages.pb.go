@@ -2329,7 +2329,7 @@ type FetchRequest struct {
 	// The caller will release the lease and then ask for the rest, so the prefix may exceed RAM. The
 	// node loads a fraction of its RAM at a time, and reports misses only if it can return nothing
 	// within a timeout above 0. Needs mode PREFIX.
-	Windowed bool `protobuf:"varint,15,opt,name=windowed,proto3" json:"windowed,omitempty"`
+	Chunked bool `protobuf:"varint,15,opt,name=chunked,proto3" json:"chunked,omitempty"`
 	// The load that the fetch belongs to. It then waits for that load's turn. Absent: it takes turns
 	// with the other reads.
 	Load *Load `protobuf:"bytes,16,opt,name=load,proto3" json:"load,omitempty"`
@@ -2433,9 +2433,9 @@ func (x *FetchRequest) GetUncounted() bool {
 	return false
 }
 
-func (x *FetchRequest) GetWindowed() bool {
+func (x *FetchRequest) GetChunked() bool {
 	if x != nil {
-		return x.Windowed
+		return x.Chunked
 	}
 	return false
 }
@@ -5423,7 +5423,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12\x1d\n" +
 	"\n" +
 	"engine_hit\x18\x04 \x01(\bR\tengineHit\x12\x1c\n" +
-	"\texclusive\x18\x05 \x01(\bR\texclusive\"\xd3\x03\n" +
+	"\texclusive\x18\x05 \x01(\bR\texclusive\"\xd1\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5435,8 +5435,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ttl\x18\t \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x1f\n" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
 	"firstBlock\x12\x1c\n" +
-	"\tuncounted\x18\x0e \x01(\bR\tuncounted\x12\x1a\n" +
-	"\bwindowed\x18\x0f \x01(\bR\bwindowed\x12#\n" +
+	"\tuncounted\x18\x0e \x01(\bR\tuncounted\x12\x18\n" +
+	"\achunked\x18\x0f \x01(\bR\achunked\x12#\n" +
 	"\x04load\x18\x10 \x01(\v2\x0f.kvtier.v1.LoadR\x04load\x12\x1a\n" +
 	"\btransfer\x18\x11 \x01(\bR\btransfer\">\n" +
 	"\x04Load\x12\x0e\n" +

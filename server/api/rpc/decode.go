@@ -333,7 +333,7 @@ func (d *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) 
 	*r = attach.FetchRequest{}
 	r.SkipHitStats = m.GetUncounted()
 	r.IsTransfer = m.GetTransfer()
-	r.Windowed = m.GetWindowed()
+	r.Chunked = m.GetChunked()
 	r.FirstBlock = int(m.GetFirstBlock())
 	if r.Load, err = decodeLoad(m.GetLoad()); err != nil {
 		return err

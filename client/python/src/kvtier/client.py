@@ -727,7 +727,7 @@ class Client:
         target_tier: Tier = Tier.NONE,
         timeout: float = 0.0,
         ttl: float = 0.0,
-        windowed: bool = False,
+        chunked: bool = False,
         counted: bool = True,
         transfer: bool = False,
         call_timeout: float | None = None,
@@ -750,7 +750,7 @@ class Client:
                 a remote client it also covers the transfer, and 0 means as long as data keeps
                 arriving.
             ttl: Lease duration between renewals, or 0 for the node's default.
-            windowed: The caller will release the lease and then fetch the rest, so the prefix may be
+            chunked: The caller will release the lease and then fetch the rest, so the prefix may be
                 larger than the node's RAM. The node may return a part of it, and reports misses only
                 if it can return nothing within a timeout above 0. A remote client ignores this.
             counted: Count the blocks in the node's hit rate. Pass False if the call repeats another
@@ -798,7 +798,7 @@ class Client:
             wanted_tier=enum_value(target_tier),
             timeout=to_duration(timeout),
             lease_ttl=to_duration(ttl),
-            windowed=windowed,
+            chunked=chunked,
             uncounted=not counted,
             transfer=transfer,
             first_block=first_block,

@@ -30,7 +30,7 @@ from kvtier.sglang.tree import is_tree_node, saved_tokens
 _MAX_LOADS = 4
 
 # The queued requests to prefetch for. The node also limits the bytes, by the tenant's prefetch budget.
-_PREFETCH_WINDOW = 32
+_PREFETCH_DEPTH = 32
 
 # With `exclusive`, a page takes room in both caches while it loads, and the node must meanwhile take the page that it
 # displaces. So concurrent loads from RAM get only this share of the engine's cache. They share one bus anyway.
@@ -146,7 +146,7 @@ class Admission:
 
         # A request that SGLang accepts in its first step needs no prefetch.
         waiting = []
-        for request in itertools.islice(itertools.chain(*self._queues()), _PREFETCH_WINDOW):
+        for request in itertools.islice(itertools.chain(*self._queues()), _PREFETCH_DEPTH):
             stay = self._stays.get(request)
             if stay is None or request.cache_request_handle in cache.linker.prefetches:
                 continue

@@ -218,7 +218,7 @@ def test_short_hit_overtakes_no_more_urgent_one(
 def test_prefetches_follow_the_order_of_vllms_queue(
     rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch, policy: str, prefetched: list[int]
 ) -> None:
-    monkeypatch.setattr("kvtier.vllm.scheduler._PREFETCH_WINDOW", 2)
+    monkeypatch.setattr("kvtier.vllm.scheduler._PREFETCH_DEPTH", 2)
     engine = start_with_hits(rig, node, 3, scheduling_policy=policy, max_num_seqs=1)
     prefetches = record(monkeypatch, "prefetch")
     engine.send(text(5), 20)
@@ -235,7 +235,7 @@ def test_urgent_hit_does_not_wait_for_the_turn_of_a_shared_load(
     rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch, policy: str, waits: bool
 ) -> None:
     engine = start_with_hits(rig, node, scheduling_policy=policy)
-    monkeypatch.setattr("kvtier.vllm.scheduler._PREFETCH_WINDOW", 0)  # a prefetch would bring the hit into RAM
+    monkeypatch.setattr("kvtier.vllm.scheduler._PREFETCH_DEPTH", 0)  # a prefetch would bring the hit into RAM
     slow = engine.send(PROMPTS[0], priority=1)
     rig.hold_loads(slow)
     engine.step_until(lambda: any(task.load for task in rig.tasks))
@@ -409,7 +409,7 @@ def test_every_rank_fetches_with_the_key_and_timeout_of_its_load(
     rig: Rig, node: Node, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any], timeout: float
 ) -> None:
     engine = start_with_hits(rig, node, settings=SETTINGS | settings, tensor_parallel_size=2)
-    monkeypatch.setattr("kvtier.vllm.scheduler._PREFETCH_WINDOW", 0)
+    monkeypatch.setattr("kvtier.vllm.scheduler._PREFETCH_DEPTH", 0)
     monkeypatch.setattr("kvtier._integration.loader.time", SimpleNamespace(monotonic=lambda: 0))
     fetches = record(monkeypatch, "fetch")
     assert engine.hits(engine.send(PROMPTS[0])) == [HIT]
