@@ -156,7 +156,7 @@ func (b *commitBench) commit(ctx context.Context) error {
 	defer reservation.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // the reservation expires if Abort fails
 
 	if reservation.Rows() == 0 {
-		return fmt.Errorf("no block granted (%v): %w", reservation.Outcomes[0], paging.ErrNoSpace)
+		return fmt.Errorf("no block reserved (%v): %w", reservation.Outcomes[0], paging.ErrNoSpace)
 	}
 
 	staged := make([][]byte, reservation.Rows())

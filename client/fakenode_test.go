@@ -48,7 +48,7 @@ type fakeNode struct {
 	extentsReleased chan struct{}                 // if set, RAM extents are withheld until it is closed
 	helloErr        error                         // if set, Attach fails with this error
 	onRead          func(context.Context)         // if set, called when ReadPages starts
-	hangReserve     atomic.Bool                   // Reserve grants slots but never responds
+	hangReserve     atomic.Bool                   // Reserve allocates slots but never responds
 	hungReserves    atomic.Int64                  // number of calls whose response hangReserve has withheld
 	hangFetch       atomic.Bool                   // a fetch blocks its Attach stream
 	overloaded      atomic.Bool                   // Commit fails with a retry delay
@@ -116,8 +116,8 @@ type fakeAttachment struct {
 	reservations map[string]*fakeReservation // by reservation token
 }
 
-// fakeReservation holds the staging slots granted by one Reserve call. Its slices have one element
-// per granted row.
+// fakeReservation holds the staging slots reserved by one Reserve call. Its slices have one element
+// per reserved row.
 type fakeReservation struct {
 	keys        [][]pageKey
 	slots       [][]paging.Slot

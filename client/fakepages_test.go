@@ -239,7 +239,7 @@ func (n *fakeNode) selectPagesLocked(
 	return resp, keys
 }
 
-// Reserve grants staging slots for the blocks that are not stored yet.
+// Reserve allocates staging slots for the blocks that are not stored yet.
 func (n *fakeNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out *kvtierv1.ReserveResponse, err error) {
 	a, err := n.findAttachment(r.GetAttachment())
 	if err != nil {
@@ -271,7 +271,7 @@ func (n *fakeNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 		ttl = r.GetTtl().AsDuration()
 	}
 
-	// Grant the blocks in order, skipping repeated and stored ones, until staging is full.
+	// Reserve the blocks in order, skipping repeated and stored ones, until staging is full.
 	reservation := &fakeReservation{deadline: time.Now().Add(ttl)}
 	seen := map[paging.BlockHash]bool{}
 	for i, hash := range hashes {
@@ -290,8 +290,8 @@ func (n *fakeNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_STAGING_FULL)
 			break
 		}
-		resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED)
-		resp.Slots = reservation.grantRow(a, layout, parts, pages, pageKey{ns: ns, hash: hash}, resp.Slots)
+		resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_RESERVED)
+		resp.Slots = reservation.reserveRow(a, layout, parts, pages, pageKey{ns: ns, hash: hash}, resp.Slots)
 	}
 
 	if len(reservation.uncommitted) > 0 {
@@ -302,10 +302,10 @@ func (n *fakeNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 	return resp, nil
 }
 
-// grantRow appends a row to the reservation, with one of a's staging slots for each part in pages.
+// reserveRow appends a row to the reservation, with one of a's staging slots for each part in pages.
 // It appends one encoded slot per part in parts to slotTable, and returns the result. key
 // identifies the block; its part is ignored.
-func (reservation *fakeReservation) grantRow(
+func (reservation *fakeReservation) reserveRow(
 	a *fakeAttachment,
 	layout *paging.Layout,
 	parts, pages paging.PartSet,

@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
-// This file implements writing for shmTransport. Reserve grants slots in the staging area, which is
+// This file implements writing for shmTransport. Reserve allocates slots in the staging area, which is
 // shared memory that the client may write. The caller fills the slots, and Commit has the node copy
 // them into the cache.
 
@@ -54,7 +54,7 @@ func (t *shmTransport) reserve(ctx context.Context, res *Reservation, r *Reserve
 		return err
 	}
 
-	// The node now has a reservation. If its grant cannot be used, abort it so that the staging
+	// The node now has a reservation. If the response cannot be used, abort it so that the staging
 	// space is not tied up until it expires.
 	res.Outcomes = decodeEnums[Outcome](resp.GetOutcomes())
 	res.InFlightFor = resp.GetInFlightFor().AsDuration()
@@ -73,15 +73,15 @@ func (t *shmTransport) reserve(ctx context.Context, res *Reservation, r *Reserve
 	return nil
 }
 
-// acceptReservation validates a grant, references its staging memory and activates it.
+// acceptReservation validates the response to Reserve, references its staging memory and activates it.
 func (t *shmTransport) acceptReservation(ctx context.Context, res *Reservation, ns *namespace, blockCount int) error {
 	if len(res.Outcomes) != blockCount {
 		return fmt.Errorf("%d outcomes for %d blocks: %w", len(res.Outcomes), blockCount, paging.ErrInvalid)
 	}
 
-	// Each granted block becomes a row, and the slot table must have one slot per row and part.
+	// Each reserved block becomes a row, and the slot table must have one slot per row and part.
 	for i, o := range res.Outcomes {
-		if o == OutcomeGranted {
+		if o == OutcomeReserved {
 			res.blocks = append(res.blocks, i)
 		}
 	}

@@ -15,7 +15,7 @@ import (
 )
 
 // This file implements writing for streamTransport. A reservation is a set of private buffers, with
-// one row per granted block. A commit streams the filled rows to the node.
+// one row per reserved block. A commit streams the filled rows to the node.
 
 // stagedPages buffers a remote reservation's pages until they are committed.
 type stagedPages struct {
@@ -80,7 +80,7 @@ func (t *streamTransport) reserve(ctx context.Context, res *Reservation, r *Rese
 		staged.parts = append(staged.parts, part)
 	}
 
-	// Grant the remaining blocks in order until the staging budget runs out.
+	// Reserve the remaining blocks in order until the staging budget runs out.
 	seen := make(map[paging.BlockHash]struct{}, len(r.Hashes))
 	for i, hash := range r.Hashes {
 		if _, repeated := seen[hash]; repeated {
@@ -98,7 +98,7 @@ func (t *streamTransport) reserve(ctx context.Context, res *Reservation, r *Rese
 			break
 		}
 
-		res.Outcomes[i] = OutcomeGranted
+		res.Outcomes[i] = OutcomeReserved
 		res.blocks = append(res.blocks, i)
 		staged.bytes += bytes
 		staged.allocateRow(ns, r.FirstBlock+i)

@@ -55,7 +55,7 @@ const (
 // Values of Outcome. Package paging describes each.
 const (
 	OutcomeNotReached         = paging.OutcomeNotReached
-	OutcomeGranted            = paging.OutcomeGranted
+	OutcomeReserved           = paging.OutcomeReserved
 	OutcomeExists             = paging.OutcomeExists
 	OutcomeInFlight           = paging.OutcomeInFlight
 	OutcomeStagingFull        = paging.OutcomeStagingFull

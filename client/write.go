@@ -54,13 +54,13 @@ type CommitOptions struct {
 }
 
 // Reservation is writable memory for blocks, to be filled and committed all at once or row by row.
-// A row is one granted block. Different goroutines may work on different rows. The reservation ends
+// A row is one reserved block. Different goroutines may work on different rows. The reservation ends
 // when its last row is committed or on Abort, which is always safe to defer.
 //
 // Do not touch the memory from Page after its row was passed to Commit, or after Abort: it is
 // reused for other blocks.
 type Reservation struct {
-	// Outcomes has one entry per requested block. Each OutcomeGranted block has a row.
+	// Outcomes has one entry per requested block. Each OutcomeReserved block has a row.
 	Outcomes []Outcome
 	// InFlightFor is the time until the other writers of OutcomeInFlight blocks finish or expire.
 	InFlightFor time.Duration
@@ -97,7 +97,7 @@ const (
 
 // Reserve allocates staging memory for as many leading blocks as fit. A local node also reserves
 // their final location, so that Commit cannot run out of space. Outcomes explains the blocks that
-// were not granted. The caller must commit or abort the reservation unless it has no rows.
+// were not reserved. The caller must commit or abort the reservation unless it has no rows.
 func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Reservation, error) {
 	packed, err := packHashes(r.Hashes)
 	if err != nil {
@@ -119,7 +119,7 @@ func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Reservation, e
 	return res, nil
 }
 
-// activate opens the granted rows and registers the reservation. On failure it frees their memory.
+// activate opens the reserved rows and registers the reservation. On failure it frees their memory.
 func (res *Reservation) activate() error {
 	res.remainingRows = len(res.blocks)
 	if res.remainingRows == 0 {
@@ -139,7 +139,7 @@ func (res *Reservation) activate() error {
 	return nil
 }
 
-// Rows returns the number of granted blocks.
+// Rows returns the number of reserved blocks.
 func (res *Reservation) Rows() int { return len(res.blocks) }
 
 // Block returns the index in the request of a row's block.

@@ -24,7 +24,7 @@ func mustReserve(t testing.TB, c *client.Client, r client.ReserveRequest) *clien
 	return reservation
 }
 
-// fillReservedRow writes the expected contents into a row's granted pages. hashes is the list that
+// fillReservedRow writes the expected contents into a row's reserved pages. hashes is the list that
 // was reserved.
 func fillReservedRow(reservation *client.Reservation, row int, hashes []paging.BlockHash) {
 	for part := range 2 {
@@ -56,7 +56,7 @@ func TestReservationRowByRow(t *testing.T) {
 				t.Errorf("got a page of %d bytes, want 16 KiB", got)
 			}
 			if reservation.Page(5, 0) != nil || reservation.Page(0, 2) != nil || reservation.Page(-1, 0) != nil {
-				t.Error("got a buffer for a page that was not granted")
+				t.Error("got a buffer for a page that was not reserved")
 			}
 
 			for row := range reservation.Rows() {
@@ -313,7 +313,7 @@ func TestBlockTwiceInOneWrite(t *testing.T) {
 	}
 }
 
-// If the response to Reserve is lost, the client aborts the grant to free its staging space.
+// If the response to Reserve is lost, the client aborts the reservation to free its staging space.
 func TestAbandonedReserveIsAborted(t *testing.T) {
 	t.Parallel()
 
@@ -325,13 +325,13 @@ func TestAbandonedReserveIsAborted(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 
-	// Give up on the call only after the node has granted the slots.
+	// Give up on the call only after the node has reserved the slots.
 	result := make(chan error, 1)
 	go func() {
 		_, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		result <- err
 	}()
-	testutil.Eventually(t, "the node to grant the reservation", func() bool { return node.hungReserves.Load() > 0 })
+	testutil.Eventually(t, "the node to make the reservation", func() bool { return node.hungReserves.Load() > 0 })
 	cancel()
 	if err := <-result; !errors.Is(err, context.Canceled) {
 		t.Fatalf("Reserve without a response = %v, want context.Canceled", err)
@@ -361,15 +361,15 @@ func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
 	start := time.Now()
 	mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes}).Abort(t.Context())
 	callDuration := time.Since(start)
-	grantedRows := 0
-	for i := 0; i < 400 || (grantedRows == 0 && i < 4000); i++ { // sweep the cancellation across the call
+	reservedRows := 0
+	for i := 0; i < 400 || (reservedRows == 0 && i < 4000); i++ { // sweep the cancellation across the call
 		ctx, cancel := context.WithCancel(t.Context())
 		stop := time.AfterFunc(time.Duration(i)*callDuration/200, cancel)
 		reservation, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		stop.Stop()
 		cancel()
 		if err == nil {
-			grantedRows += reservation.Rows()
+			reservedRows += reservation.Rows()
 			err = reservation.Abort(t.Context())
 		}
 		if err != nil && !errors.Is(err, context.Canceled) {
@@ -377,7 +377,7 @@ func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
 		}
 	}
 
-	if grantedRows == 0 {
+	if reservedRows == 0 {
 		t.Error("every Reserve was cancelled")
 	}
 	testutil.Eventually(t, "all reservations to end", func() bool { return n.Metrics().Reservations == 0 })

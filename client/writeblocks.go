@@ -121,7 +121,7 @@ func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
 			}
 			break
 		}
-		if out != OutcomeGranted {
+		if out != OutcomeReserved {
 			w.outcomes[w.next+i] = out
 		}
 	}

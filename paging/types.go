@@ -74,7 +74,7 @@ type Outcome uint8
 // Write outcomes.
 const (
 	OutcomeNotReached         Outcome = iota // Reserve stopped at an earlier block; Commit: the block was not reserved
-	OutcomeGranted                           // Reserve: space is reserved
+	OutcomeReserved                          // Reserve: space is reserved
 	OutcomeExists                            // Reserve: already stored, here or on a peer
 	OutcomeInFlight                          // Reserve: another reservation is writing the block
 	OutcomeStagingFull                       // Reserve: no staging memory is left
@@ -91,7 +91,7 @@ const (
 )
 
 var outcomeNames = []string{
-	"not_reached", "granted", "exists", "in_flight", "staging_full", "no_space", "over_quota", "committed",
+	"not_reached", "reserved", "exists", "in_flight", "staging_full", "no_space", "over_quota", "committed",
 	"duplicate", "duplicate_divergent", "expired", "not_durable", "corrupt", "repeated", "purged",
 }
 

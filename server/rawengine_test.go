@@ -269,7 +269,7 @@ func (e *rawEngine) put(ns []byte, hashes []paging.BlockHash) []byte {
 	row := 0
 	slots := e.decodeSlots(r.GetSlots())
 	for i, o := range r.GetOutcomes() {
-		if o == byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED) {
+		if o == byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_RESERVED) {
 			fillPage(e.slotBytes(slots[row]), hashes[i], 0)
 			row++
 		}

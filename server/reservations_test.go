@@ -20,13 +20,13 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// A write has two phases. Reserve grants the engine a slot in its staging memory (shared memory
+// A write has two phases. Reserve allocates a slot for the engine in its staging memory (shared memory
 // that it can write) for each page. The engine fills the slots, and Commit then publishes the
 // pages. These tests cover late, concurrent and misbehaving writers.
 
 // Wire values of the outcomes that Reserve and Commit report for each block.
 const (
-	granted     = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED)
+	reserved    = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_RESERVED)
 	exists      = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXISTS)
 	inFlight    = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_IN_FLIGHT)
 	stagingFull = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_STAGING_FULL)
@@ -324,7 +324,7 @@ func writeWithSmallStaging(t testing.TB, c *client.Client, pageBytes uint64, has
 	return nil
 }
 
-// One Reserve reports existing, granted and repeated blocks, and those that do not fit in staging.
+// One Reserve reports existing, reserved and repeated blocks, and those that do not fit in staging.
 func TestReserveOutcomes(t *testing.T) {
 	t.Parallel()
 	node := startNode(t, servertest.Config(t))
@@ -338,16 +338,16 @@ func TestReserveOutcomes(t *testing.T) {
 	hashes := slices.Concat(stored, fresh[:2], fresh[:1], fresh[2:])
 	reservation := engine.reserve(ns, hashes, time.Minute)
 	outcomes := reservation.GetOutcomes()
-	if outcomes[0] != exists || outcomes[1] != exists || outcomes[2] != granted ||
+	if outcomes[0] != exists || outcomes[1] != exists || outcomes[2] != reserved ||
 		outcomes[4] != repeated || outcomes[len(outcomes)-1] != stagingFull {
-		t.Errorf("got outcomes %v, want 2 existing, then granted, 1 repeated and finally staging full", outcomes)
+		t.Errorf("got outcomes %v, want 2 existing, then reserved, 1 repeated and finally staging full", outcomes)
 	}
 
-	if got := len(reservation.GetSlots()) / paging.SlotBytes; got != bytes.Count(outcomes, []byte{granted}) {
-		t.Errorf("%d slots for %d granted blocks", got, bytes.Count(outcomes, []byte{granted}))
+	if got := len(reservation.GetSlots()) / paging.SlotBytes; got != bytes.Count(outcomes, []byte{reserved}) {
+		t.Errorf("%d slots for %d reserved blocks", got, bytes.Count(outcomes, []byte{reserved}))
 	}
 
-	// The granted blocks may be committed one at a time. Rows holds little-endian uint32 indexes
+	// The reserved blocks may be committed one at a time. Rows holds little-endian uint32 indexes
 	// into them.
 	for row := range len(reservation.GetSlots()) / paging.SlotBytes {
 		res, err := engine.pages.Commit(

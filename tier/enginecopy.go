@@ -27,7 +27,7 @@ func (res *Reservation) expireLateReads(rows []CommitRow, out []paging.Outcome) 
 	res.h.mu.Lock()
 	defer res.h.mu.Unlock()
 	for i, r := range rows {
-		if out[i] == paging.OutcomeGranted {
+		if out[i] == paging.OutcomeReserved {
 			res.freeRowLocked(&res.rows[r.Row])
 			out[i] = paging.OutcomeExpired
 			res.h.mu.maybeYield((4 + res.parts.Len()) * lookupCost)

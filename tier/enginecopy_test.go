@@ -52,8 +52,8 @@ func (cache *testCache) reserveRows(
 	cache.t.Helper()
 	reservation, out, _, err := cache.Reserve(cache.t.Context(),
 		tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(ttl)})
-	if err != nil || !allOutcomesAre(out, paging.OutcomeGranted) {
-		cache.t.Fatalf("Reserve = %v, %v; want all rows granted", out, err)
+	if err != nil || !allOutcomesAre(out, paging.OutcomeReserved) {
+		cache.t.Fatalf("Reserve = %v, %v; want all rows reserved", out, err)
 	}
 
 	cache.t.Cleanup(reservation.Abort)

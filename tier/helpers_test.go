@@ -190,7 +190,7 @@ func (cache *testCache) putWithTimeout(
 
 	var rows []tier.CommitRow
 	for i, o := range out {
-		if o == paging.OutcomeGranted {
+		if o == paging.OutcomeReserved {
 			rows = append(rows, cache.commitRow(reservation, i, hashes[i], parts))
 		}
 	}

@@ -421,8 +421,8 @@ func TestReservationExpires(t *testing.T) {
 		}
 
 		first, out := reserve()
-		if !allOutcomesAre(out, paging.OutcomeGranted) {
-			t.Fatalf("Reserve = %v, want all granted", out)
+		if !allOutcomesAre(out, paging.OutcomeReserved) {
+			t.Fatalf("Reserve = %v, want all reserved", out)
 		}
 		if out := cache.putPrefix(promptHashes(2, 1)); out[0] != paging.OutcomeNoSpace {
 			t.Errorf("put with all RAM reserved = %v, want OutcomeNoSpace", out)
@@ -437,8 +437,8 @@ func TestReservationExpires(t *testing.T) {
 		}
 
 		second, out := reserve()
-		if out[0] != paging.OutcomeGranted {
-			t.Errorf("Reserve of the same blocks after the deadline = %v, want OutcomeGranted", out[:2])
+		if out[0] != paging.OutcomeReserved {
+			t.Errorf("Reserve of the same blocks after the deadline = %v, want OutcomeReserved", out[:2])
 		}
 		out, err := first.Commit(t.Context(), []tier.CommitRow{lateRow}, tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeExpired {

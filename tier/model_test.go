@@ -402,14 +402,14 @@ func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchReq
 	layout := &m.ns.Layout
 	storedParts := func(i int) paging.PartSet { return m.stored[req.Hashes[i]].Union(m.onPeer[req.Hashes[i]]) }
 
-	// Each granted row must be in the model and have exactly the pages that the request needs.
-	granted := 0
+	// Each returned row must be in the model and have exactly the pages that the request needs.
+	returned := 0
 	for row, servedFrom := range pinned.Tiers {
 		if servedFrom == paging.TierNone {
 			continue
 		}
 
-		granted++
+		returned++
 		want := layout.PagesAt(req.FirstBlock+row, req.Parts)
 		if req.Mode == tier.ModePrefix {
 			want = layout.NeededParts(req.FirstBlock+pinned.UsableBlocks, req.FirstBlock+row, req.Parts)
@@ -430,8 +430,8 @@ func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchReq
 		}
 	}
 
-	if granted != pinned.UsableBlocks {
-		m.t.Fatalf("%d rows were returned, but UsableBlocks is %d", granted, pinned.UsableBlocks)
+	if returned != pinned.UsableBlocks {
+		m.t.Fatalf("%d rows were returned, but UsableBlocks is %d", returned, pinned.UsableBlocks)
 	}
 
 	// The miss ranges must be ordered and cover all other rows.
@@ -444,8 +444,8 @@ func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchReq
 		missed += miss.Count
 	}
 
-	if missed+granted != len(req.Hashes) {
-		m.t.Fatalf("%d rows granted and %d missed of %d", granted, missed, len(req.Hashes))
+	if missed+returned != len(req.Hashes) {
+		m.t.Fatalf("%d rows returned and %d missed of %d", returned, missed, len(req.Hashes))
 	}
 	if m.everythingFits && req.Mode == tier.ModePrefix {
 		wantBlocks := layout.UsablePrefix(req.FirstBlock, len(req.Hashes), req.Parts, storedParts)
@@ -506,7 +506,7 @@ func (m *modelTest) randomCommit(i int) {
 			pending.reservation.ReleaseRow(row)
 		case 1: // leave the row open
 		default:
-			if o == paging.OutcomeGranted {
+			if o == paging.OutcomeReserved {
 				rows = append(rows, m.commitRow(pending.reservation, row, pending.hashes[row], pending.parts))
 			}
 		}

@@ -31,7 +31,7 @@ func (cache *testCache) putAfter(parent paging.BlockHash, hashes []paging.BlockH
 
 	var rows []tier.CommitRow
 	for i, outcome := range out {
-		if outcome == paging.OutcomeGranted {
+		if outcome == paging.OutcomeReserved {
 			rows = append(rows, cache.commitRow(reservation, i, hashes[i], cache.ns.Layout.AllParts()))
 		}
 	}

@@ -363,8 +363,8 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 		reservation, out, _, err := cache.Reserve(t.Context(), tier.ReserveRequest{
 			Namespace: cache.nsID, Hashes: hashes[:1], Local: true, Deadline: time.Now().Add(time.Minute),
 		})
-		if err != nil || out[0] != paging.OutcomeGranted {
-			t.Fatalf("Reserve = %v, %v; want OutcomeGranted", out, err)
+		if err != nil || out[0] != paging.OutcomeReserved {
+			t.Fatalf("Reserve = %v, %v; want OutcomeReserved", out, err)
 		}
 
 		// While the block is reserved, a fetch does not read it from the peer.

@@ -89,7 +89,7 @@ func (s *pendingSave) run() (offered, written []int) {
 		if slices.ContainsFunc(s.holder.offers, func(o tier.Offer) bool { return slices.Contains(o.Hashes(), hash) }) {
 			offered = append(offered, i)
 		}
-		if outcomes[i] == paging.OutcomeGranted {
+		if outcomes[i] == paging.OutcomeReserved {
 			written = append(written, i)
 		}
 	}

@@ -211,7 +211,7 @@ func (worker *stressWorker) write(ctx context.Context, hashes []paging.BlockHash
 
 	var rows []tier.CommitRow
 	for i, o := range out {
-		if o == paging.OutcomeGranted && worker.rng.IntN(8) > 0 {
+		if o == paging.OutcomeReserved && worker.rng.IntN(8) > 0 {
 			rows = append(rows, worker.commitRow(reservation, i, hashes[i], worker.ns.Layout.AllParts()))
 		}
 	}

@@ -139,8 +139,8 @@ func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 				Hashes:    promptHashes(2, 1),
 				Deadline:  time.Now().Add(time.Minute),
 			})
-		if err != nil || out[0] != paging.OutcomeGranted || time.Since(start) != time.Second/2 {
-			t.Fatalf("Reserve = %v, %v after %v; want OutcomeGranted after 500ms", out, err, time.Since(start))
+		if err != nil || out[0] != paging.OutcomeReserved || time.Since(start) != time.Second/2 {
+			t.Fatalf("Reserve = %v, %v after %v; want OutcomeReserved after 500ms", out, err, time.Since(start))
 		}
 		reservation.Abort()
 		if got := cache.Metrics().DroppedWritebacks; got != 1 {
@@ -622,13 +622,13 @@ func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 		}
 
 		disk.SetStore(func(context.Context, []storage.Page) error { return paging.ErrNoSpace })
-		if out := reserve(); !allOutcomesAre(out[:3], paging.OutcomeNotDurable) || out[3] != paging.OutcomeGranted {
-			t.Errorf("Reserve on a disk that rejects writes = %v, want 3 not durable and 1 granted", out)
+		if out := reserve(); !allOutcomesAre(out[:3], paging.OutcomeNotDurable) || out[3] != paging.OutcomeReserved {
+			t.Errorf("Reserve on a disk that rejects writes = %v, want 3 not durable and 1 reserved", out)
 		}
 
 		disk.SetStore(nil)
 		out := reserve()
-		wantOutcomes := allOutcomesAre(out[:3], paging.OutcomeExists) && out[3] == paging.OutcomeGranted
+		wantOutcomes := allOutcomesAre(out[:3], paging.OutcomeExists) && out[3] == paging.OutcomeReserved
 		if !wantOutcomes || cache.countOnDisk(hashes) != 3 {
 			t.Errorf("durable Reserve = %v with %d blocks on disk, want 3 existing and on disk",
 				out, cache.countOnDisk(hashes))

@@ -20,7 +20,7 @@ const maxLeasedPages = 2 * paging.MaxCallPages
 // quota limits. Its unit is the bookkeeping for one leased page, so every cost is given in pages.
 // The quota is about a fifth of the RAM tier's size, clamped to between 100 MB and 3 GB.
 const (
-	// One page of quota is granted for this many bytes of RAM.
+	// The quota has one page for this many bytes of RAM.
 	ramBytesPerQuotaPage = 256
 	minNodePages         = 1 << 21
 	maxNodePages         = 2 * maxLeasedPages

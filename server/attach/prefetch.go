@@ -48,16 +48,16 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	blockBytes := meanBlockBytes(layout, req.Parts, len(req.Hashes))
 	budget, tenant := a.mgr.prefetchLimiter, a.caller.Tenant
 	wantedBlocks := min(int64(len(req.Hashes)), int64(a.mgr.cfg.MaxPrefetchBytes())/4/blockBytes+1)
-	grantedBlocks := int(min(wantedBlocks, budget.Available(tenant)/blockBytes))
+	budgetBlocks := int(min(wantedBlocks, budget.Available(tenant)/blockBytes))
 	resp := &kvtierv1.PrefetchResponse{
 		RefusedBlocks: uint32(len(req.Hashes)),
 	}
-	if grantedBlocks == 0 || budget.TryAcquire(tenant, int64(grantedBlocks)*blockBytes) != nil {
+	if budgetBlocks == 0 || budget.TryAcquire(tenant, int64(budgetBlocks)*blockBytes) != nil {
 		return resp, nil
 	}
 
-	req.MaxLoadingBytes = int64(grantedBlocks) * blockBytes
-	unusedBudgetBytes := int64(grantedBlocks) * blockBytes
+	req.MaxLoadingBytes = int64(budgetBlocks) * blockBytes
+	unusedBudgetBytes := int64(budgetBlocks) * blockBytes
 	defer func() { budget.Release(tenant, unusedBudgetBytes) }()
 
 	// The request itself stays in memory until its pages have loaded, so charge it to the tenant's
@@ -95,7 +95,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	}
 
 	// The admitted blocks stay charged to the budget until they have been loaded.
-	inFlightBytes := int64(min(handle.admittedBlocks, grantedBlocks)) * blockBytes
+	inFlightBytes := int64(min(handle.admittedBlocks, budgetBlocks)) * blockBytes
 	unusedBudgetBytes -= inFlightBytes
 	loading = true
 	a.mgr.workers.Go(func() {

@@ -13,7 +13,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// This file implements writes, which have two phases. Reserve grants space in a tier and a staging
+// This file implements writes, which have two phases. Reserve allocates space in a tier and a staging
 // slot (memory that the engine can write) for each page. The engine fills the slots, and Commit then
 // copies the pages into the tier. A row is one block of the write, and its columns are the parts.
 
@@ -53,7 +53,7 @@ func (r *stagedRow) slotBytes(i int) uint32 {
 	return uint32(len(r.src[i]))
 }
 
-// stageLocked assigns source memory to a granted row. It returns false if staging is full.
+// stageLocked assigns source memory to a reserved row. It returns false if staging is full.
 func (a *Attachment) stageLocked(l *paging.Layout, rsv *reservation, row int) (stagedRow, bool) {
 	parts := rsv.space.Parts(row)
 	if rsv.region != nil {
@@ -71,7 +71,7 @@ type ReserveRequest struct {
 	Blocks []uint32 // region block for each block hash
 }
 
-// Reserve grants staging slots and tier space for as many leading blocks as fit.
+// Reserve allocates staging slots and tier space for as many leading blocks as fit.
 func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.ReserveResponse, error) {
 	if err := a.mgr.CheckServing(); err != nil {
 		return nil, err
@@ -119,7 +119,7 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 		resp.InFlightFor = durationpb.New(inFlightFor)
 	}
 
-	// There is no reservation if no block was granted, for example because all are stored.
+	// There is no reservation if no block was reserved, for example because all are stored.
 	if space != nil {
 		rsv.space = space
 		if resp.Reservation, err = a.openReservation(layout, rsv, r.Token, outcomes); err != nil {
@@ -153,7 +153,7 @@ func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, 
 	return estimateFreeRows(a.staging.slots, l, rsv.parts), nil
 }
 
-// openReservation stages the granted rows, registers the reservation and returns its token, or nil
+// openReservation stages the reserved rows, registers the reservation and returns its token, or nil
 // if no row could be staged. It updates outcomes for the rows that did not fit.
 func (a *Attachment) openReservation(
 	l *paging.Layout,
@@ -180,7 +180,7 @@ func (a *Attachment) openReservation(
 	// gap cannot be used as a prefix.
 	stagingFull := false
 	for i, o := range outcomes {
-		if o != paging.OutcomeGranted {
+		if o != paging.OutcomeReserved {
 			continue
 		}
 

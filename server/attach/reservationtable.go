@@ -13,7 +13,7 @@ import (
 // maxReservations limits the open reservations of one attachment.
 const maxReservations = 1024
 
-// reservation is a two-phase write in progress: staging slots granted to the client, and space
+// reservation is a two-phase write in progress: staging slots reserved to the client, and space
 // reserved for them in the tier. It is guarded by Attachment.mu.
 type reservation struct {
 	parts          paging.PartSet

@@ -36,7 +36,7 @@ type stagingExtent struct {
 	id     paging.ExtentID
 	mem    *shm.Memory
 	tenant string
-	extra  int64 // the bytes of mem that reserveExtra has granted
+	extra  int64 // the bytes of mem that reserveExtra has set aside
 }
 
 // bytesAt returns the n bytes at p.

@@ -215,10 +215,10 @@ func (node *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, firs
 	}
 	defer reservation.Abort()
 
-	// Commit the granted blocks. A part that the node already has needs no data.
+	// Commit the reserved blocks. A part that the node already has needs no data.
 	var rows []tier.CommitRow
 	for i, outcome := range outcomes {
-		if outcome != paging.OutcomeGranted {
+		if outcome != paging.OutcomeReserved {
 			continue
 		}
 

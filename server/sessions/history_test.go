@@ -251,7 +251,7 @@ func (m *testNode) storeBestEffort(p *process, hashes []paging.BlockHash, first 
 
 	var rows []tier.CommitRow
 	for i, o := range outcomes {
-		if o == paging.OutcomeGranted {
+		if o == paging.OutcomeReserved {
 			rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{clustertest.Page(m.tc.NamespaceID, hashes[i])}})
 		}
 	}

@@ -406,7 +406,7 @@ func (a *Arena[M]) ReserveStaging(bytes int64) error {
 	return nil
 }
 
-// StagingAvailable returns the bytes that ReserveStaging could grant now.
+// StagingAvailable returns the bytes that ReserveStaging could set aside now.
 func (a *Arena[M]) StagingAvailable() int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()

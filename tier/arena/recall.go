@@ -395,7 +395,7 @@ func (a *Arena[M]) describeStuckRecallsLocked(now time.Time) (lines []string) {
 			name, units.Size(n), effect))
 	}
 	for name, n := range pinned {
-		lines = append(lines, fmt.Sprintf("leases or grants of tenant %q hold %v %s; release them, or give it a quota",
+		lines = append(lines, fmt.Sprintf("leases of tenant %q hold %v %s; release them, or give it a quota",
 			name, units.Size(n), effect))
 	}
 	for _, t := range a.mu.tenants {

@@ -213,7 +213,7 @@ const (
 	// Not processed, because space ran out at an earlier block.
 	WriteOutcome_WRITE_OUTCOME_UNSPECIFIED WriteOutcome = 0
 	// Reserve: space is reserved.
-	WriteOutcome_WRITE_OUTCOME_GRANTED WriteOutcome = 1
+	WriteOutcome_WRITE_OUTCOME_RESERVED WriteOutcome = 1
 	// The block is stored already; nothing to do. Unless the write is local, durable or a handover, the copy may be
 	// on a peer, which has just confirmed it.
 	WriteOutcome_WRITE_OUTCOME_EXISTS WriteOutcome = 2
@@ -247,7 +247,7 @@ const (
 var (
 	WriteOutcome_name = map[int32]string{
 		0:  "WRITE_OUTCOME_UNSPECIFIED",
-		1:  "WRITE_OUTCOME_GRANTED",
+		1:  "WRITE_OUTCOME_RESERVED",
 		2:  "WRITE_OUTCOME_EXISTS",
 		3:  "WRITE_OUTCOME_IN_FLIGHT",
 		4:  "WRITE_OUTCOME_STAGING_FULL",
@@ -264,7 +264,7 @@ var (
 	}
 	WriteOutcome_value = map[string]int32{
 		"WRITE_OUTCOME_UNSPECIFIED":         0,
-		"WRITE_OUTCOME_GRANTED":             1,
+		"WRITE_OUTCOME_RESERVED":            1,
 		"WRITE_OUTCOME_EXISTS":              2,
 		"WRITE_OUTCOME_IN_FLIGHT":           3,
 		"WRITE_OUTCOME_STAGING_FULL":        4,
@@ -3184,7 +3184,7 @@ type ReserveRequest struct {
 	// Random, unused 16-byte token chosen by the client. It lets the client abort even if the
 	// response is lost. Empty: the node chooses.
 	Reservation []byte `protobuf:"bytes,8,opt,name=reservation,proto3" json:"reservation,omitempty"`
-	// Region that already contains the pages. Commit reads from it, and no staging is granted. 0:
+	// Region that already contains the pages. Commit reads from it, and no staging is reserved. 0:
 	// none.
 	RegionId uint32 `protobuf:"varint,10,opt,name=region_id,json=regionId,proto3" json:"region_id,omitempty"`
 	// With region_id: the block of the region for each requested block, as 32-bit little-endian
@@ -3347,11 +3347,11 @@ func (x *ReserveRequest) GetLocal() bool {
 // ReserveResponse is the response of Reserve.
 type ReserveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Reservation token, 16 bytes. Empty: nothing was granted.
+	// Reservation token, 16 bytes. Empty: nothing was reserved.
 	Reservation []byte `protobuf:"bytes,1,opt,name=reservation,proto3" json:"reservation,omitempty"`
 	// One byte per requested block: a WriteOutcome.
 	Outcomes []byte `protobuf:"bytes,2,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
-	// Row-major matrix of 32-byte staging slots: one row per GRANTED block and one column per part,
+	// Row-major matrix of 32-byte staging slots: one row per RESERVED block and one column per part,
 	// ascending. A zero slot means no page.
 	Slots []byte `protobuf:"bytes,3,opt,name=slots,proto3" json:"slots,omitempty"`
 	// Time until other writers' IN_FLIGHT blocks are committed or expire. 0: there are none.
@@ -3455,7 +3455,7 @@ type CommitRequest struct {
 	// until the response.
 	AbortFence *Fence `protobuf:"bytes,8,opt,name=abort_fence,json=abortFence,proto3" json:"abort_fence,omitempty"`
 	// A Reserve to run on the same attachment once the commit has succeeded, which saves a call. It may be
-	// granted the staging slots of the committed rows. Absent: none.
+	// reserved the staging slots of the committed rows. Absent: none.
 	Next          *ReserveRequest `protobuf:"bytes,9,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5674,10 +5674,10 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tFetchMode\x12\x1a\n" +
 	"\x16FETCH_MODE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11FETCH_MODE_PREFIX\x10\x01\x12\x12\n" +
-	"\x0eFETCH_MODE_SET\x10\x02*\xc5\x03\n" +
+	"\x0eFETCH_MODE_SET\x10\x02*\xc6\x03\n" +
 	"\fWriteOutcome\x12\x1d\n" +
-	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
-	"\x15WRITE_OUTCOME_GRANTED\x10\x01\x12\x18\n" +
+	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16WRITE_OUTCOME_RESERVED\x10\x01\x12\x18\n" +
 	"\x14WRITE_OUTCOME_EXISTS\x10\x02\x12\x1b\n" +
 	"\x17WRITE_OUTCOME_IN_FLIGHT\x10\x03\x12\x1e\n" +
 	"\x1aWRITE_OUTCOME_STAGING_FULL\x10\x04\x12\x1a\n" +

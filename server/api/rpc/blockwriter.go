@@ -200,7 +200,7 @@ func (w *blockWriter) storeBatch(ctx context.Context) error {
 	var rows []tier.CommitRow
 	for _, block := range batch {
 		switch row := block.index - first; {
-		case outcomes[row] != paging.OutcomeGranted:
+		case outcomes[row] != paging.OutcomeReserved:
 			w.outcomes[block.index] = byte(outcomes[row])
 		case block.corrupt:
 			w.outcomes[block.index] = byte(paging.OutcomeCorrupt)

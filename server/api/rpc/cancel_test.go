@@ -25,21 +25,21 @@ func (c conditionalContext) Err() error {
 	return nil
 }
 
-// A reservation granted to a client that has just cancelled must be released.
-func TestCancelledCallReleasesGrant(t *testing.T) {
+// A reservation made for a client that has just cancelled must be released.
+func TestCancelledCallReleasesReservation(t *testing.T) {
 	node := newTestNode(t)
 	_, attachmentID := node.attach(t)
 	service := node.server.pages
-	hasGrant := func() bool {
+	hasReservation := func() bool {
 		s := node.Attachments.Stats()
 		return s.Leases+s.Reservations > 0
 	}
 
-	// Call the handler directly, with a context that is cancelled as soon as something is granted.
+	// Call the handler directly, with a context that is cancelled as soon as something is reserved.
 	c := &call{rule: rule{permission: auth.UsePages}}
 	c.caller, _ = node.Accounts.Authenticate(auth.Credentials{Local: true, UID: uint32(os.Geteuid())})
 	must(t, node.server.guard.scopeToTenant(c, &kvtierv1.ReserveRequest{Attachment: attachmentID}))
-	ctx := conditionalContext{context.WithValue(t.Context(), callKey{}, c), hasGrant}
+	ctx := conditionalContext{context.WithValue(t.Context(), callKey{}, c), hasReservation}
 	_, err := service.Reserve(
 		ctx,
 		&kvtierv1.ReserveRequest{
@@ -48,8 +48,8 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 			BlockHashes: unstoredHash(),
 		},
 	)
-	if !errors.Is(err, context.Canceled) || hasGrant() {
-		t.Errorf("Reserve: got %v with %+v, want context.Canceled and nothing granted", err, node.Attachments.Stats())
+	if !errors.Is(err, context.Canceled) || hasReservation() {
+		t.Errorf("Reserve: got %v with %+v, want context.Canceled and nothing reserved", err, node.Attachments.Stats())
 	}
 
 	// The guard does not start a call whose deadline has passed.

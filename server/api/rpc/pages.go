@@ -280,7 +280,7 @@ func (p *pagesService) Ping(context.Context, *kvtierv1.PingRequest) (*kvtierv1.P
 	return &kvtierv1.PingResponse{LatestPurge: p.Hierarchy.LatestPurge()}, nil
 }
 
-// Reserve starts a write. It grants the slots that the engine fills before it calls Commit.
+// Reserve starts a write. It reserves the slots that the engine fills before it calls Commit.
 func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) (*kvtierv1.ReserveResponse, error) {
 	att := callFrom(ctx).attachment
 	dec := p.decoders.Get().(*decoder)

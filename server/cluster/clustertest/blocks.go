@@ -54,7 +54,7 @@ func (n *Node) Save(req tier.ReserveRequest, contents func(paging.NamespaceID, p
 
 		var rows []tier.CommitRow
 		for i, outcome := range outcomes {
-			if outcome == paging.OutcomeGranted {
+			if outcome == paging.OutcomeReserved {
 				pages := slices.Repeat([][]byte{contents(req.Namespace, chunk[i])}, max(req.Parts.Len(), 1))
 				rows = append(rows, tier.CommitRow{Row: i, Src: pages})
 			}

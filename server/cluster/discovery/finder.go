@@ -34,7 +34,7 @@ type Finder struct {
 
 	mu      sync.Mutex
 	founder string // peer address of the node that has reserved this one
-	version uint64 // incremented each time a reservation is granted or renewed
+	version uint64 // incremented each time a reservation is made or renewed
 }
 
 // Reserve reserves this node for founder, unless another founder has already reserved it. It
@@ -58,7 +58,7 @@ func (f *Finder) currentReservation() (founder string, version uint64) {
 	return f.founder, f.version
 }
 
-// releaseReservation ends the reservation, unless it has been granted or renewed since version was
+// releaseReservation ends the reservation, unless it has been made again or renewed since version was
 // read.
 func (f *Finder) releaseReservation(version uint64) {
 	f.mu.Lock()

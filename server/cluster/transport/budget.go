@@ -11,7 +11,7 @@ import (
 // has requested from peers and for the bytes that it keeps pinned for them. It also uses one to
 // count a connection's open requests, with one unit per request.
 //
-// A budget is a weighted semaphore that grants requests in arrival order, so small requests cannot
+// A budget is a weighted semaphore that serves requests in arrival order, so small requests cannot
 // starve a large one. Unlike x/sync/semaphore, it lets a caller join the queue without blocking
 // (see enqueue). A connection's writer relies on that to keep sending while a new request waits.
 //
@@ -37,13 +37,13 @@ type budgetUser struct {
 // due returns when the user's load is due, or the zero time if it has none.
 func (u budgetUser) due() time.Time { return currentUrgency(u.urgency).Due }
 
-// waiter is a queued request for bytes. Once it is granted, the caller holds the bytes and must
+// waiter is a queued request for bytes. Once it is served, the caller holds the bytes and must
 // return them with release or cancelWaiter.
 type waiter struct {
-	user    budgetUser
-	bytes   int64
-	granted chan struct{}   // closed once granted
-	notify  chan<- struct{} // optional; signalled without blocking once granted
+	user   budgetUser
+	bytes  int64
+	served chan struct{}   // closed once served
+	notify chan<- struct{} // optional; signalled without blocking once served
 }
 
 func newBudget(limit int64) *budget { return &budget{limit: limit, usedBy: map[string]int64{}} }
@@ -61,14 +61,14 @@ func (b *budget) acquire(ctx context.Context, n int64) error {
 // acquireFor is like acquire. The caller must return the bytes with releaseFor.
 func (b *budget) acquireFor(ctx context.Context, user budgetUser, n int64) error {
 	w := b.enqueueFor(user, n, nil)
-	if w.isGranted() {
+	if w.isServed() {
 		return nil
 	}
 	select {
-	case <-w.granted:
+	case <-w.served:
 		return nil
 	case <-ctx.Done():
-		b.cancelWaiter(w) // releases the bytes if they were granted in the meantime
+		b.cancelWaiter(w) // releases the bytes if they were served in the meantime
 		return ctx.Err()
 	}
 }
@@ -85,51 +85,51 @@ func (b *budget) tryAcquire(n int64) bool {
 }
 
 // enqueue queues a request for n bytes and returns without blocking. n must not exceed the limit.
-// If notify is not nil, it is signalled when the request is granted.
+// If notify is not nil, it is signalled when the request is served.
 func (b *budget) enqueue(n int64, notify chan<- struct{}) *waiter {
 	return b.enqueueFor(budgetUser{}, n, notify)
 }
 
 func (b *budget) enqueueFor(user budgetUser, n int64, notify chan<- struct{}) *waiter {
-	w := &waiter{user: user, bytes: n, granted: make(chan struct{}), notify: notify}
+	w := &waiter{user: user, bytes: n, served: make(chan struct{}), notify: notify}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.waiting = append(b.waiting, w)
-	b.grantLocked()
+	b.serveLocked()
 	return w
 }
 
-// isGranted reports whether the waiter has received its bytes.
-func (w *waiter) isGranted() bool {
+// isServed reports whether the waiter has received its bytes.
+func (w *waiter) isServed() bool {
 	select {
-	case <-w.granted:
+	case <-w.served:
 		return true
 	default:
 		return false
 	}
 }
 
-// cancelWaiter removes a waiter from the queue, or releases its bytes if it was already granted.
+// cancelWaiter removes a waiter from the queue, or releases its bytes if it was already served.
 func (b *budget) cancelWaiter(w *waiter) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if w.isGranted() {
+	if w.isServed() {
 		b.chargeLocked(w.user, -w.bytes)
 	} else {
 		b.waiting = slices.DeleteFunc(b.waiting, func(other *waiter) bool { return other == w })
 	}
-	b.grantLocked()
+	b.serveLocked()
 }
 
 // release returns n bytes to the budget.
 func (b *budget) release(n int64) { b.releaseFor(budgetUser{}, n) }
 
-// releaseFor returns bytes that acquireFor has granted.
+// releaseFor returns bytes that acquireFor has acquired.
 func (b *budget) releaseFor(user budgetUser, n int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.chargeLocked(user, -n)
-	b.grantLocked()
+	b.serveLocked()
 }
 
 // chargeLocked records that a user holds n more bytes. n may be negative.
@@ -141,8 +141,8 @@ func (b *budget) chargeLocked(user budgetUser, n int64) {
 	}
 }
 
-// grantLocked grants queued requests in order, and stops at the first one that does not fit.
-func (b *budget) grantLocked() {
+// serveLocked serves queued requests in order, and stops at the first one that does not fit.
+func (b *budget) serveLocked() {
 	for len(b.waiting) > 0 && b.used < b.limit {
 		turn, next := b.nextLocked()
 		w := b.waiting[next]
@@ -155,7 +155,7 @@ func (b *budget) grantLocked() {
 		b.waiting = slices.Delete(b.waiting, turn, turn+1)
 
 		b.chargeLocked(w.user, w.bytes)
-		close(w.granted)
+		close(w.served)
 		if w.notify != nil {
 			wake(w.notify)
 		}

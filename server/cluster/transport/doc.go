@@ -36,11 +36,11 @@
 //
 // RDMA replaces only the page frames of a bulk connection (rdmaread.go, rdmaserve.go). The fetching node
 // offers a queue pair, and the source answers with its own. For a page in registered RAM, the source then
-// sends a grant: an address, a key and the checksum. The reader fetches the page with one-sided reads.
-// A page on disk is granted in the buffer that it was loaded into. A request may need more buffers than
-// the source allows at once, so the reader answers each such grant with a receipt, which frees them.
+// sends a descriptor: an address, a key and the checksum. The reader fetches the page with one-sided reads.
+// A page on disk is exposed in the buffer that it was loaded into. A request may need more buffers than
+// the source allows at once, so the reader answers each such descriptor with a receipt, which frees them.
 //
-// Memory is never reused under a read. The source unpins granted pages only after a release frame, or
+// Memory is never reused under a read. The source unpins exposed pages only after a release frame, or
 // after destroying its queue pair. The reader gives up a slot only after its reads have completed, or after
 // destroying its queue pair. Any failure closes the connection, and the pages are requested again over TCP.
 //

@@ -251,8 +251,8 @@ func (d *download) readFrames() error {
 			err = d.handleLastUsesFrame(&h)
 		case frameAnswer:
 			err = d.handleAnswerFrame(&h)
-		case frameGrant:
-			err = d.handleGrantFrame(&h)
+		case frameDescriptor:
+			err = d.handleDescriptorFrame(&h)
 		case frameEnd:
 			err = d.handleEndFrame(&h)
 		case frameHeartbeat: // only keeps the read deadline from expiring
@@ -461,7 +461,7 @@ func (d *download) handleEndFrame(h *header) error {
 	cancelled := b.cancelled.Load()
 	sentAt := b.sentAt
 
-	// A source that spliced or granted pages keeps them pinned until they are released.
+	// A source that spliced or exposed pages keeps them pinned until they are released.
 	if wantsRelease := h.index != 0; wantsRelease {
 		if err := d.out.send(header{kind: frameRelease, request: b.id}, nil); err != nil {
 			closeQuietly(d.conn)

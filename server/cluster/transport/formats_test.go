@@ -14,7 +14,7 @@ import (
 func TestFrozenFormats(t *testing.T) {
 	frozen.Text(t, "kinds", fmt.Sprintf("%d", []frameKind{
 		frameRequest, frameCancel, framePage, frameMissing, frameEnd, frameHeartbeat, frameRelease,
-		frameOffer, frameAnswer, frameGrant, frameReceipt, framePing, framePong, frameCorruptionReport,
+		frameOffer, frameAnswer, frameDescriptor, frameReceipt, framePing, framePong, frameCorruptionReport,
 	}))
 	frozen.Text(t, "flags", fmt.Sprint(requestAllowsRDMA, answerFailed))
 	frozen.Text(t, "limits",
@@ -50,8 +50,8 @@ func TestFrozenFormats(t *testing.T) {
 		return got, err
 	})
 
-	g := grant{index: 1, region: rdma.Region{Key: 2, Address: 3}, sum: 4}
-	frozen.Codec(t, "grant", []grant{g}, appendGrant(nil, g), decodeGrants)
+	g := descriptor{index: 1, region: rdma.Region{Key: 2, Address: 3}, sum: 4}
+	frozen.Codec(t, "descriptor", []descriptor{g}, appendDescriptor(nil, g), decodeDescriptors)
 
 	page := paging.PageID{BlockID: paging.BlockID{Namespace: frozen.ID(1), Hash: frozen.ID(2)}, Part: 3}
 	frozen.Codec(t, "corruption report", page, encodeCorruptionReport(&page), decodeCorruptionReport)

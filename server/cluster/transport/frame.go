@@ -36,10 +36,10 @@ const (
 	// frameAnswer answers frameOffer. The payload is the source's endpoint, nothing if it has no RDMA, or
 	// an error message if flags is answerFailed.
 	frameAnswer frameKind = 9
-	// frameGrant lists pages to read by RDMA. If index is not 0, the source wants a frameReceipt with the same
-	// index, which counts the loaded pages that it has granted or sent for the request.
-	frameGrant   frameKind = 10
-	frameReceipt frameKind = 11 // answers frameGrant: the pages granted so far are no longer being read
+	// frameDescriptor lists pages to read by RDMA. If index is not 0, the source wants a frameReceipt with the same
+	// index, which counts the loaded pages that it has exposed or sent for the request.
+	frameDescriptor frameKind = 10
+	frameReceipt    frameKind = 11 // answers frameDescriptor: the pages exposed so far are no longer being read
 	// frameLastUses precedes the pages if the request has a maximum age. Its payload has each block's last use.
 	frameLastUses frameKind = 12
 )
@@ -68,7 +68,7 @@ const (
 	maxRequestBytes       = 68 << 10 // encoded size; fits maxRequestBlocks of the widest layout
 	maxMissingBytes       = 8 * maxRequestPages
 	maxAnswerBytes        = 512
-	grantBytes            = 24
+	descriptorBytes       = 24
 	maxPongBytes          = 8 + 64*config.MaxPeerLinks
 	corruptionReportBytes = 32 + 32 + 8 // namespace, block hash and part
 )
@@ -158,8 +158,8 @@ func (r role) maxPayload(k frameKind) (bytes uint32, ok bool) {
 			return lastUseBytes * maxRequestBlocks, true
 		case frameAnswer:
 			return maxAnswerBytes, true
-		case frameGrant:
-			return grantBytes * maxRequestPages, true
+		case frameDescriptor:
+			return descriptorBytes * maxRequestPages, true
 		case frameEnd, frameHeartbeat:
 			return 0, true
 		}

@@ -45,7 +45,7 @@ func TestHeader(t *testing.T) {
 func TestFrameBounds(t *testing.T) {
 	accepts := map[role][]frameKind{
 		bulkSource:    {frameRequest, frameCancel, frameRelease, frameOffer, frameReceipt},
-		bulkFetcher:   {framePage, frameMissing, frameEnd, frameHeartbeat, frameAnswer, frameGrant, frameLastUses},
+		bulkFetcher:   {framePage, frameMissing, frameEnd, frameHeartbeat, frameAnswer, frameDescriptor, frameLastUses},
 		controlServer: {framePing, frameCorruptionReport},
 		controlDialer: {framePong},
 	}

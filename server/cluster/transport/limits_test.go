@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/peer"
 )
 
-// A budget grants requests in arrival order, and skips those that were cancelled or withdrawn.
+// A budget serves requests in arrival order, and skips those that were cancelled or withdrawn.
 func TestBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(100)
@@ -46,7 +46,7 @@ func TestBudget(t *testing.T) {
 		notify := make(chan struct{}, 1)
 		lastWaiter := b.enqueue(10, notify)
 		withdrawn := b.enqueue(10, nil)
-		if lastWaiter.isGranted() {
+		if lastWaiter.isServed() {
 			t.Error("a small request overtook earlier ones")
 		}
 
@@ -57,22 +57,22 @@ func TestBudget(t *testing.T) {
 		b.release(60)
 		synctest.Wait()
 		bothAcquired := slices.Equal(order, []int64{80, 10}) || slices.Equal(order, []int64{10, 80})
-		if !bothAcquired || !lastWaiter.isGranted() || b.inUse() != 100 {
+		if !bothAcquired || !lastWaiter.isServed() || b.inUse() != 100 {
 			t.Errorf("acquired %v with %d bytes in use, want 80 and 10 with 100 in use", order, b.inUse())
 		}
 
 		select {
 		case <-notify:
 		default:
-			t.Error("the granted waiter was not notified")
+			t.Error("the served waiter was not notified")
 		}
 
-		// Once everything is released, a request for the whole budget is granted.
+		// Once everything is released, a request for the whole budget is served.
 		b.cancelWaiter(lastWaiter)
 		b.release(90)
 		wg.Wait()
-		if b.capToLimit(1000) != 100 || b.capToLimit(7) != 7 || !b.enqueue(100, nil).isGranted() {
-			t.Error("want requests capped at the limit, and a request for the whole budget granted")
+		if b.capToLimit(1000) != 100 || b.capToLimit(7) != 7 || !b.enqueue(100, nil).isServed() {
+			t.Error("want requests capped at the limit, and a request for the whole budget served")
 		}
 	})
 }

@@ -403,14 +403,14 @@ func TestSourceStopsWaitingForAReceipt(t *testing.T) {
 }
 
 // A source cannot make the reader write a slot after its page was delivered.
-func TestRepeatedGrantIsRefused(t *testing.T) {
-	entry := appendGrant(nil, grant{})
+func TestRepeatedDescriptorIsRefused(t *testing.T) {
+	entry := appendDescriptor(nil, descriptor{})
 	d := &download{}
 	d.conn = connWithInput(slices.Concat(entry, entry))
 	d.mu.open = map[uint64]*pageBatch{0: {allowsRDMA: true, pages: []batchPage{{slot: make([]byte, 64)}}}}
 	d.rdma.connected = true
-	h := header{length: 2 * grantBytes, value: paging.Checksum(slices.Concat(entry, entry))}
-	if err := d.handleGrantFrame(&h); !errors.Is(err, paging.ErrInvalid) {
+	h := header{length: 2 * descriptorBytes, value: paging.Checksum(slices.Concat(entry, entry))}
+	if err := d.handleDescriptorFrame(&h); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("got %v, want ErrInvalid", err)
 	}
 }

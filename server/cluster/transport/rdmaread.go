@@ -210,9 +210,9 @@ func (d *download) handleAnswerFrame(h *header) (err error) {
 	return nil
 }
 
-// handleGrantFrame reads the pages that the source has granted. It returns only when no read is
+// handleDescriptorFrame reads the pages that the source has exposed. It returns only when no read is
 // outstanding or the queue pair is destroyed, so the next frame finds the slots at rest.
-func (d *download) handleGrantFrame(h *header) (err error) {
+func (d *download) handleDescriptorFrame(h *header) (err error) {
 	if d.payload, err = readPayload(d.conn, h, d.payload); err != nil {
 		return err
 	}
@@ -220,22 +220,22 @@ func (d *download) handleGrantFrame(h *header) (err error) {
 	if err != nil {
 		return err
 	}
-	grants, err := decodeGrants(d.payload)
+	descriptors, err := decodeDescriptors(d.payload)
 	if err != nil {
 		return err
 	}
 
-	// A page that is granted twice could be written after it was delivered.
-	for _, g := range grants {
-		isOpen := int(g.index) < len(b.pages) && !b.pages[g.index].done && b.pages[g.index].received == 0
+	// A page that is exposed twice could be written after it was delivered.
+	for _, desc := range descriptors {
+		isOpen := int(desc.index) < len(b.pages) && !b.pages[desc.index].done && b.pages[desc.index].received == 0
 		if !isOpen || !b.allowsRDMA || !d.rdma.connected {
-			return fmt.Errorf("unexpected grant of page %d: %w", g.index, paging.ErrInvalid)
+			return fmt.Errorf("unexpected descriptor of page %d: %w", desc.index, paging.ErrInvalid)
 		}
-		p := &b.pages[g.index]
-		p.received, p.sum = uint32(len(p.slot)), g.sum
+		p := &b.pages[desc.index]
+		p.received, p.sum = uint32(len(p.slot)), desc.sum
 	}
 
-	if err := d.readUnlessCancelled(b, grants); err != nil {
+	if err := d.readUnlessCancelled(b, descriptors); err != nil {
 		return err
 	}
 	d.recordSpeedIfOverdue(b)
@@ -245,15 +245,15 @@ func (d *download) handleGrantFrame(h *header) (err error) {
 	return nil
 }
 
-// readUnlessCancelled holds a batch while it reads its grants. It destroys the queue pair after an error.
-func (d *download) readUnlessCancelled(b *pageBatch, grants []grant) error {
+// readUnlessCancelled holds a batch while it reads its descriptors. It destroys the queue pair after an error.
+func (d *download) readUnlessCancelled(b *pageBatch, descriptors []descriptor) error {
 	if !d.holdBatch(b) {
 		return nil
 	}
 	defer d.releaseBatch()
 
 	// A cancellation returns the slots once the batch is released, so the queue pair must go first.
-	if err := d.readGrants(b, grants); err != nil {
+	if err := d.readDescriptors(b, descriptors); err != nil {
 		d.rdma.close()
 		return rdmaError{err}
 	}
@@ -263,29 +263,29 @@ func (d *download) readUnlessCancelled(b *pageBatch, grants []grant) error {
 	return nil
 }
 
-// grantCursor is a position in the bytes of a list of grants.
-type grantCursor struct{ grant, offset int }
+// descriptorCursor is a position in the bytes of a list of descriptors.
+type descriptorCursor struct{ descriptor, offset int }
 
 // advance returns the part of a slot that the next read fills, and moves past it.
-func (c *grantCursor) advance(b *pageBatch, grants []grant) (dst []byte, endsPage bool) {
-	slot := b.pages[grants[c.grant].index].slot
+func (c *descriptorCursor) advance(b *pageBatch, descriptors []descriptor) (dst []byte, endsPage bool) {
+	slot := b.pages[descriptors[c.descriptor].index].slot
 	dst = slot[c.offset:min(c.offset+framePageBytes, len(slot))]
 	if c.offset += len(dst); c.offset == len(slot) {
-		*c = grantCursor{grant: c.grant + 1}
+		*c = descriptorCursor{descriptor: c.descriptor + 1}
 	}
 	return dst, c.offset == 0
 }
 
-// readGrants reads and delivers granted pages. It verifies each page while the next ones arrive. After an
+// readDescriptors reads and delivers exposed pages. It verifies each page while the next ones arrive. After an
 // error, reads may be outstanding.
-func (d *download) readGrants(b *pageBatch, grants []grant) error {
+func (d *download) readDescriptors(b *pageBatch, descriptors []descriptor) error {
 	pair := d.rdma.queuePair()
-	var started, completed grantCursor
+	var started, completed descriptorCursor
 	for outstanding := 0; ; {
-		for ; outstanding < rdma.MaxReads && started.grant < len(grants) && !b.cancelled.Load(); outstanding++ {
-			from := grants[started.grant].region
+		for ; outstanding < rdma.MaxReads && started.descriptor < len(descriptors) && !b.cancelled.Load(); outstanding++ {
+			from := descriptors[started.descriptor].region
 			from.Address += uint64(started.offset)
-			dst, _ := started.advance(b, grants)
+			dst, _ := started.advance(b, descriptors)
 			if err := pair.Read(dst, from); err != nil {
 				return err
 			}
@@ -301,8 +301,8 @@ func (d *download) readGrants(b *pageBatch, grants []grant) error {
 
 		outstanding -= n
 		for range n {
-			p := &b.pages[grants[completed.grant].index]
-			dst, endsPage := completed.advance(b, grants)
+			p := &b.pages[descriptors[completed.descriptor].index]
+			dst, endsPage := completed.advance(b, descriptors)
 			d.unreported.Bytes += int64(len(dst))
 			if !endsPage {
 				continue

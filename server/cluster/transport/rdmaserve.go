@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/rdma"
 )
 
-// rdmaServer is the queue pair of an upload, through which the peer reads granted pages. It is safe for
+// rdmaServer is the queue pair of an upload, through which the peer reads exposed pages. It is safe for
 // concurrent use.
 type rdmaServer struct {
 	port rdma.Port // nil if the connection's address has no RDMA; immutable
@@ -86,8 +86,8 @@ func (s *rdmaServer) close() {
 // lentBuffers tracks when the buffers of a request's loaded pages may be reused. Each field counts pages in
 // the order in which they were loaded. The upload's writer owns all but confirmed.
 type lentBuffers struct {
-	sent      uint32        // added to a batch, or granted
-	granted   uint32        // the value of sent after the latest grant
+	sent      uint32        // added to a batch, or exposed
+	exposed   uint32        // the value of sent after the latest descriptor
 	confirmed atomic.Uint32 // by the peer's latest receipt
 	released  uint32
 
@@ -98,7 +98,7 @@ type lentBuffers struct {
 // receipt. No unwritten batch may refer to them.
 func (l *lentBuffers) release(pages Pages) (waited time.Duration) {
 	unused := l.sent
-	if confirmed := l.confirmed.Load(); confirmed < l.granted {
+	if confirmed := l.confirmed.Load(); confirmed < l.exposed {
 		unused = confirmed
 	}
 	if unused > l.released {
@@ -115,30 +115,30 @@ func (l *lentBuffers) release(pages Pages) (waited time.Duration) {
 	return time.Since(l.waitingSince)
 }
 
-// grant allows the peer to read one page until it sends a receipt or releases the request.
-type grant struct {
+// descriptor allows the peer to read one page until it sends a receipt or releases the request.
+type descriptor struct {
 	index  uint32
 	region rdma.Region
 	sum    uint64
 }
 
-// appendGrant appends one entry of a frameGrant payload: the page index, key, address and checksum.
-func appendGrant(b []byte, g grant) []byte {
+// appendDescriptor appends one entry of a frameDescriptor payload: the page index, key, address and checksum.
+func appendDescriptor(b []byte, g descriptor) []byte {
 	b = binary.LittleEndian.AppendUint32(b, g.index)
 	b = binary.LittleEndian.AppendUint32(b, g.region.Key)
 	b = binary.LittleEndian.AppendUint64(b, g.region.Address)
 	return binary.LittleEndian.AppendUint64(b, g.sum)
 }
 
-// decodeGrants is the inverse of appendGrant.
-func decodeGrants(b []byte) ([]grant, error) {
-	if len(b) == 0 || len(b)%grantBytes != 0 {
-		return nil, fmt.Errorf("list of grants of %d bytes: %w", len(b), paging.ErrInvalid)
+// decodeDescriptors is the inverse of appendDescriptor.
+func decodeDescriptors(b []byte) ([]descriptor, error) {
+	if len(b) == 0 || len(b)%descriptorBytes != 0 {
+		return nil, fmt.Errorf("list of descriptors of %d bytes: %w", len(b), paging.ErrInvalid)
 	}
 
-	grants := make([]grant, 0, len(b)/grantBytes)
-	for entry := range slices.Chunk(b, grantBytes) {
-		grants = append(grants, grant{
+	descriptors := make([]descriptor, 0, len(b)/descriptorBytes)
+	for entry := range slices.Chunk(b, descriptorBytes) {
+		descriptors = append(descriptors, descriptor{
 			index: binary.LittleEndian.Uint32(entry),
 			region: rdma.Region{
 				Key:     binary.LittleEndian.Uint32(entry[4:]),
@@ -147,5 +147,5 @@ func decodeGrants(b []byte) ([]grant, error) {
 			sum: binary.LittleEndian.Uint64(entry[16:]),
 		})
 	}
-	return grants, nil
+	return descriptors, nil
 }

@@ -21,9 +21,9 @@ import (
 // A request goes through these states:
 //
 //  1. Queued: it waits for room in Transport.serving, the budget of pinned bytes.
-//  2. Active: it is admitted and its pages are pinned. Pages in RAM are granted or sent in place,
+//  2. Active: it is admitted and its pages are pinned. Pages in RAM are exposed or sent in place,
 //     and the others once the Source has loaded them. An end frame completes the request.
-//  3. Awaiting acknowledgement: if pages were spliced or granted, the kernel or the peer may still
+//  3. Awaiting acknowledgement: if pages were spliced or exposed, the kernel or the peer may still
 //     read them, so they stay pinned until the peer releases them.
 type upload struct {
 	// Immutable.
@@ -71,9 +71,9 @@ type servedRequest struct {
 	unsentInRAM  []uint16      // indexes of the unsent pages that are in RAM
 	missing      []byte        // unsent frameMissing payload
 	lastUses     []byte        // unsent frameLastUses payload
-	grants       []byte        // unsent frameGrant payload
-	grantedBytes int64         // size of the pages in it
-	granted      bool          // the peer may read this request's pages
+	descriptors  []byte        // unsent frameDescriptor payload
+	exposedBytes int64         // size of the pages in it
+	exposed      bool          // the peer may read this request's pages
 	pendingLoads int           // outstanding loads
 	current      outgoingPage
 	sending      bool            // current is set
@@ -240,7 +240,7 @@ func (u *upload) startLoads(s *servedRequest, indexes []int) {
 func (u *upload) unpin(s *servedRequest) {
 	// A slot may be reused at once, so a peer that has not confirmed the end of its reads must first lose
 	// its queue pair.
-	if s.granted && !s.released.Load() {
+	if s.exposed && !s.released.Load() {
 		u.rdma.close()
 	}
 	if s.pages != nil {
@@ -263,7 +263,7 @@ func (u *upload) writeLoop() {
 			return
 		}
 
-		// The answer to an offer must precede the grants of the requests that were just admitted.
+		// The answer to an offer must precede the descriptors of the requests that were just admitted.
 		waiting := u.admitRequests()
 		u.rdma.addAnswer(&u.batch)
 		u.fillBatch()
@@ -338,7 +338,7 @@ func (u *upload) admitRequests() (waiting bool) {
 		if unexpired && s.waiter == nil {
 			s.waiter = u.t.serveBudget.enqueue(u.t.serveBudget.capToLimit(s.req.bytes), u.wake)
 		}
-		if unexpired && !s.waiter.isGranted() {
+		if unexpired && !s.waiter.isServed() {
 			u.mu.Unlock()
 			return true
 		}
@@ -381,7 +381,7 @@ func (u *upload) pinPages(s *servedRequest) {
 		case len(c.Bytes) != int(length):
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), ReasonMismatch})
 		default:
-			if !u.tryGrant(s, uint32(i), c.Bytes, c.Checksum) {
+			if !u.tryExpose(s, uint32(i), c.Bytes, c.Checksum) {
 				s.unsentInRAM = append(s.unsentInRAM, uint16(i))
 			}
 			bytesInRAM += int64(length)
@@ -398,15 +398,15 @@ func (u *upload) pinPages(s *servedRequest) {
 	}
 }
 
-// tryGrant queues a grant if the peer can read the page by RDMA.
-func (u *upload) tryGrant(s *servedRequest, index uint32, page []byte, sum uint64) bool {
+// tryExpose queues a descriptor if the peer can read the page by RDMA.
+func (u *upload) tryExpose(s *servedRequest, index uint32, page []byte, sum uint64) bool {
 	if !s.allowsRDMA {
 		return false
 	}
 	region, ok := u.rdma.locate(page)
 	if ok {
-		s.grants = appendGrant(s.grants, grant{index: index, region: region, sum: sum})
-		s.grantedBytes += int64(len(page))
+		s.descriptors = appendDescriptor(s.descriptors, descriptor{index: index, region: region, sum: sum})
+		s.exposedBytes += int64(len(page))
 	}
 	return ok
 }
@@ -460,11 +460,11 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 	case len(s.lastUses) > 0:
 		u.batch.addFrame(header{kind: frameLastUses, request: s.id}, s.lastUses)
 		s.lastUses = nil
-	case len(s.grants) > 0:
-		u.batch.addFrame(header{kind: frameGrant, request: s.id, index: s.buffers.granted}, s.grants)
-		u.t.metrics.pagesSent.Add(int64(len(s.grants) / grantBytes))
-		u.t.metrics.bytesSent.Add(s.grantedBytes)
-		s.grants, s.grantedBytes, s.granted = nil, 0, true
+	case len(s.descriptors) > 0:
+		u.batch.addFrame(header{kind: frameDescriptor, request: s.id, index: s.buffers.exposed}, s.descriptors)
+		u.t.metrics.pagesSent.Add(int64(len(s.descriptors) / descriptorBytes))
+		u.t.metrics.bytesSent.Add(s.exposedBytes)
+		s.descriptors, s.exposedBytes, s.exposed = nil, 0, true
 	case s.sending:
 		u.batch.addPageFragment(s)
 	case s.pendingLoads > 0: // wait for the Source
@@ -485,8 +485,8 @@ func (u *upload) addEndFrame(s *servedRequest) {
 	}
 	u.mu.Lock()
 
-	// Spliced and granted pages must stay pinned until the peer has read them. Ask for an acknowledgement.
-	if s.spliced || s.granted {
+	// Spliced and exposed pages must stay pinned until the peer has read them. Ask for an acknowledgement.
+	if s.spliced || s.exposed {
 		s.awaitAck, s.ack = context.WithTimeout(u.ctx, ackTimeoutFactor*u.t.cfg.IOTimeout)
 		end.index = 1 // see frameEnd
 	} else {
@@ -512,13 +512,13 @@ func (u *upload) nextLoaded(s *servedRequest) (p loadedPage, ok bool) {
 	return p, true
 }
 
-// selectNextPage grants the loaded pages that it can, and selects the next page to send. Loaded pages go
+// selectNextPage exposes the loaded pages that it can, and selects the next page to send. Loaded pages go
 // first, to free their buffers.
 func (u *upload) selectNextPage(s *servedRequest) {
 	p, loaded := u.nextLoaded(s)
-	for loaded && p.err == nil && u.tryGrant(s, p.index, p.bytes, p.sum) {
+	for loaded && p.err == nil && u.tryExpose(s, p.index, p.bytes, p.sum) {
 		s.buffers.sent++
-		s.buffers.granted = s.buffers.sent
+		s.buffers.exposed = s.buffers.sent
 		p, loaded = u.nextLoaded(s)
 	}
 

@@ -20,9 +20,9 @@ func TestUrgencySurvivesClockSkew(t *testing.T) {
 	}
 }
 
-// grantOrder queues one byte for each user at a full budget, frees it byte by byte, and returns the users' indexes in
-// the order of their grants.
-func grantOrder(users ...budgetUser) (order []int) {
+// serviceOrder queues one byte for each user at a full budget, frees it byte by byte, and returns the users' indexes in
+// the order in which they are served.
+func serviceOrder(users ...budgetUser) (order []int) {
 	b := newBudget(int64(len(users)))
 	b.tryAcquire(b.limit)
 	var waiters []*waiter
@@ -33,7 +33,7 @@ func grantOrder(users ...budgetUser) (order []int) {
 	for range users {
 		b.release(1)
 		for i, w := range waiters {
-			if w.isGranted() && !slices.Contains(order, i) {
+			if w.isServed() && !slices.Contains(order, i) {
 				order = append(order, i)
 			}
 		}
@@ -46,12 +46,12 @@ func TestBudgetOrdersLoadsOnlyWithinATenant(t *testing.T) {
 		return budgetUser{tenant, func() Urgency { return Urgency{Due: time.Unix(due, 0)} }}
 	}
 	for name, c := range map[string]struct{ got, want []int }{
-		"earliest first": {grantOrder(load("a", 3), load("a", 2), load("a", 1)), []int{2, 1, 0}},
+		"earliest first": {serviceOrder(load("a", 3), load("a", 2), load("a", 1)), []int{2, 1, 0}},
 		"a fetch without a load keeps its turn": {
-			grantOrder(load("a", 3), budgetUser{tenant: "a"}, load("a", 2), load("a", 1)), []int{3, 1, 2, 0},
+			serviceOrder(load("a", 3), budgetUser{tenant: "a"}, load("a", 2), load("a", 1)), []int{3, 1, 2, 0},
 		},
 		"tenants get equal bytes": {
-			grantOrder(load("a", 1), load("a", 2), load("a", 3), load("b", 9), load("b", 8)), []int{0, 4, 1, 3, 2},
+			serviceOrder(load("a", 1), load("a", 2), load("a", 3), load("b", 9), load("b", 8)), []int{0, 4, 1, 3, 2},
 		},
 	} {
 		if !slices.Equal(c.got, c.want) {
@@ -72,7 +72,7 @@ func TestBudgetNoticesAnEarlierDueTime(t *testing.T) {
 	}
 
 	dues[1] = 1
-	if b.release(1); !waiters[1].isGranted() {
+	if b.release(1); !waiters[1].isServed() {
 		t.Error("the request has kept its first place")
 	}
 }

@@ -35,7 +35,7 @@ type Pool struct {
 	mu     sync.Mutex
 	owners map[string]*owner // those that hold or wait for a slot, and see ContendedSlots
 	held   int
-	turn   uint64 // counts the grants
+	turn   uint64 // counts the waiters served
 }
 
 type owner struct {
@@ -43,12 +43,12 @@ type owner struct {
 	held     int
 	lastTurn uint64
 	leftAt   time.Time
-	waiters  []chan struct{} // first in, first out; closed on a grant
+	waiters  []chan struct{} // first in, first out; closed when the waiter gets its slot
 }
 
 // Acquire waits for a slot, or returns ctx's error. The caller must call release exactly once.
 func (p *Pool) Acquire(ctx context.Context, name string) (release func(), err error) {
-	granted := make(chan struct{})
+	served := make(chan struct{})
 	p.mu.Lock()
 	if p.owners == nil {
 		p.owners = map[string]*owner{}
@@ -59,15 +59,15 @@ func (p *Pool) Acquire(ctx context.Context, name string) (release func(), err er
 	}
 	o := cmp.Or(p.owners[name], &owner{name: name})
 	p.owners[name] = o
-	o.waiters = append(o.waiters, granted)
-	p.grantLocked()
+	o.waiters = append(o.waiters, served)
+	p.serveLocked()
 	p.mu.Unlock()
 
-	// leave returns the slot or, if none was granted, leaves the queue.
+	// leave returns the slot or, if the waiter has none yet, leaves the queue.
 	leave := func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		if i := slices.Index(o.waiters, granted); i >= 0 {
+		if i := slices.Index(o.waiters, served); i >= 0 {
 			o.waiters = slices.Delete(o.waiters, i, i+1)
 		} else {
 			o.held--
@@ -77,11 +77,11 @@ func (p *Pool) Acquire(ctx context.Context, name string) (release func(), err er
 		if o.isIdle() && p.ContendedSlots == 0 {
 			delete(p.owners, name)
 		}
-		p.grantLocked()
+		p.serveLocked()
 	}
 
 	select {
-	case <-granted:
+	case <-served:
 		return leave, nil
 	case <-ctx.Done():
 		leave()
@@ -96,8 +96,8 @@ func (p *Pool) Held() int {
 	return p.held
 }
 
-// grantLocked admits waiters for as long as any is eligible.
-func (p *Pool) grantLocked() {
+// serveLocked admits waiters for as long as any is eligible.
+func (p *Pool) serveLocked() {
 	for {
 		var next *owner
 		for _, o := range p.owners {

@@ -247,7 +247,7 @@ func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled in
 	}
 	defer reservation.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // the reservation expires if Abort fails
 
-	// Count the leading blocks that were granted or need no write. The caller retries from there.
+	// Count the leading blocks that were reserved or need no write. The caller retries from there.
 	for handled < len(reservation.Outcomes) && isHandled(reservation.Outcomes[handled]) {
 		handled++
 	}
@@ -279,7 +279,7 @@ func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled in
 // isHandled reports whether a block with this Reserve outcome needs no retry.
 func isHandled(o client.Outcome) bool {
 	switch o {
-	case client.OutcomeGranted, client.OutcomeExists, client.OutcomeInFlight, client.OutcomeRepeated:
+	case client.OutcomeReserved, client.OutcomeExists, client.OutcomeInFlight, client.OutcomeRepeated:
 		return true
 	default:
 		return false

@@ -453,7 +453,7 @@ class _StreamSink:
         self._pages: list[ByteArray | None] = []
         self.blocks: list[int] = []
 
-    def grant(self, block: int) -> bool:
+    def reserve(self, block: int) -> bool:
         """Allocate the pages of a block. Returns False if the budget is exhausted."""
         position = self._first + block
         count, acquired = self._budget.acquire([block_bytes(self._ns.layout, position, self._parts)])
@@ -597,10 +597,10 @@ def reserve(
         seen.add(block_hash)
         if outcomes[i] is not WriteOutcome.NOT_REACHED:
             continue
-        if not sink.grant(i):
+        if not sink.reserve(i):
             outcomes[i] = WriteOutcome.STAGING_FULL
             break
-        outcomes[i] = WriteOutcome.GRANTED
+        outcomes[i] = WriteOutcome.RESERVED
 
     reservation = Reservation(conn, outcomes, parts, began_after=began_after)
     if reservation.rows:

@@ -950,7 +950,7 @@ class Client:
                 free for these blocks. The rules and errors of `Reservation.commit` apply.
 
         Returns:
-            The reservation. Its `outcomes` explain the blocks that were not granted.
+            The reservation. Its `outcomes` explain the blocks that were not reserved.
 
         Raises:
             InvalidError: An argument is invalid.

@@ -120,7 +120,7 @@ class HostRows:
         began_after: int | None,
         parent: bytes,
     ) -> tuple[list[WriteOutcome], int]:
-        """Reserve the blocks and commit those that the node grants, holding one fence throughout.
+        """Reserve the blocks and commit those that the node reserves, holding one fence throughout.
 
         Returns the outcomes, and began_after for the next batch.
         """
@@ -143,15 +143,15 @@ class HostRows:
         try:
             reserved: pb.ReserveResponse = conn.unary(conn.pages.Reserve, reserve, "reserve", call_timeout + timeout)
             outcomes = np.frombuffer(reserved.outcomes, np.uint8).copy()
-            granted = outcomes == WriteOutcome.GRANTED
-            if granted.any():
+            is_reserved = outcomes == WriteOutcome.RESERVED
+            if is_reserved.any():
                 commit = pb.CommitRequest(
                     attachment=conn.attachment,
                     reservation=reservation,
                     abort_fence=pb.Fence(slot=slot, value=cancel_value),
                 )
                 committed: pb.CommitResponse = conn.unary(conn.pages.Commit, commit, "commit", call_timeout)
-                outcomes[granted] = np.frombuffer(committed.outcomes, np.uint8)
+                outcomes[is_reserved] = np.frombuffer(committed.outcomes, np.uint8)
             return decode_write_outcomes(outcomes.tobytes()), reserved.began_after
         except BaseException:
             fences[slot] = cancel_value  # cancel the commit before the caller can overwrite the rows

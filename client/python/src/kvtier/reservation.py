@@ -58,7 +58,7 @@ class Reservation:
     memory is reused for other blocks.
 
     Attributes:
-        outcomes: One per requested block. Each GRANTED block has a row.
+        outcomes: One per requested block. Each RESERVED block has a row.
         blocks: For each row, the index of its block in the request.
         parts: Mask of the parts to fill.
         in_flight_for: Seconds until the other writers of IN_FLIGHT blocks finish or expire.
@@ -73,7 +73,7 @@ class Reservation:
         self.in_flight_for = in_flight_for
         self.parts = parts
         self.blocks: list[int] = np.flatnonzero(
-            np.frombuffer(bytes(outcomes), np.uint8) == WriteOutcome.GRANTED
+            np.frombuffer(bytes(outcomes), np.uint8) == WriteOutcome.RESERVED
         ).tolist()
         self._columns = {part: i for i, part in enumerate(part_numbers(parts))}
         self.conn = conn
@@ -97,7 +97,7 @@ class Reservation:
 
     @property
     def rows(self) -> int:
-        """The number of granted blocks."""
+        """The number of reserved blocks."""
         return len(self.blocks)
 
     def page(
@@ -405,15 +405,15 @@ def reservation_from_response(
     )
     columns = part_numbers(parts)
     table_bytes = reservation.rows * len(columns) * SLOT.itemsize
-    has_grants = reservation.rows > 0
+    has_rows = reservation.rows > 0
     sizes_match = len(response.outcomes) == requested and len(response.slots) == table_bytes
     has_slots_and_token = table_bytes > 0 and len(response.reservation) == 16
-    if not sizes_match or (has_grants and not has_slots_and_token):
+    if not sizes_match or (has_rows and not has_slots_and_token):
         raise InvalidError(
             f"reserve: malformed response with {len(response.outcomes)} outcomes and "
             f"{len(response.slots)} bytes of slots for {requested} blocks"
         )
-    if not has_grants:
+    if not has_rows:
         return reservation
 
     slots = np.frombuffer(response.slots, SLOT)
@@ -543,7 +543,7 @@ class Writer:
         ) as reservation:
             self._began_after = reservation.began_after
 
-            # Count the leading blocks that the node granted or that need no write.
+            # Count the leading blocks that the node reserved or that need no write.
             handled_blocks = len(reservation.outcomes)
             for i, outcome in enumerate(reservation.outcomes):
                 if outcome in _BATCH_ENDING_OUTCOMES:
@@ -553,7 +553,7 @@ class Writer:
             # Record the blocks that need no write, and the one at which the node ran out of space.
             for i in range(min(handled_blocks + 1, len(reservation.outcomes))):
                 outcome = reservation.outcomes[i]
-                needs_no_write = i < handled_blocks and outcome is not WriteOutcome.GRANTED
+                needs_no_write = i < handled_blocks and outcome is not WriteOutcome.RESERVED
                 if (needs_no_write or outcome in _NO_SPACE_OUTCOMES) and not self._outcomes[
                     self._next_block + i
                 ].stored:

@@ -67,7 +67,7 @@ class WriteOutcome(enum.IntEnum):
     """The result of writing one block."""
 
     NOT_REACHED = 0
-    GRANTED = 1
+    RESERVED = 1
     EXISTS = 2
     IN_FLIGHT = 3
     STAGING_FULL = 4

@@ -244,7 +244,7 @@ def test_reserve_fill_commit_by_rows(client: kvtier.Client) -> None:
         assert_pages(lease, hashes)
 
     second_reservation = client.reserve(ns, hashes)
-    assert second_reservation.outcomes == [kvtier.WriteOutcome.EXISTS] * 3 + [kvtier.WriteOutcome.GRANTED] * 2
+    assert second_reservation.outcomes == [kvtier.WriteOutcome.EXISTS] * 3 + [kvtier.WriteOutcome.RESERVED] * 2
     second_reservation.abort()
 
 

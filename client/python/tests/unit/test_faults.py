@@ -281,11 +281,11 @@ def test_abandoned_reserve_frees_staging(freezable_node: Node) -> None:
 
         eventually("the breaker to close", lambda: client.attached)
 
-        def all_rows_granted() -> bool:
+        def all_rows_reserved() -> bool:
             with client.reserve(ns, chain(1, 8)) as reservation:
                 return reservation.rows == 8
 
-        eventually("free staging space", all_rows_granted)
+        eventually("free staging space", all_rows_reserved)
 
 
 def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:

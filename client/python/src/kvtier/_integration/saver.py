@@ -34,7 +34,7 @@ _DISCARD_TIMEOUT = 5.0  # seconds that a discard waits for a node that is not re
 
 _MAX_RESERVE_BLOCKS = 8192  # per call, while the node already has the blocks
 _STORED = [outcome for outcome in WriteOutcome if outcome.stored]
-_HANDLED = [*_STORED, WriteOutcome.GRANTED, WriteOutcome.IN_FLIGHT, WriteOutcome.REPEATED, WriteOutcome.PURGED]
+_HANDLED = [*_STORED, WriteOutcome.RESERVED, WriteOutcome.IN_FLIGHT, WriteOutcome.REPEATED, WriteOutcome.PURGED]
 
 
 @dataclass
@@ -44,7 +44,7 @@ class _Run:
     shards: list[Shard]
     row: int
     end: int
-    found_existing: bool = False  # the last call granted nothing, so the next rows probably need no staging
+    found_existing: bool = False  # the last call reserved nothing, so the next rows probably need no staging
 
 
 def _to_mask(flags: BoolArray) -> int:
@@ -303,7 +303,7 @@ class Saver:
             save.runs.popleft()
 
     def _start_copies(self, save: _Save, run: _Run, reservation: Reservation) -> None:
-        """Queue the granted rows, as two batches if that lets a copy overlap a commit."""
+        """Queue the reserved rows, as two batches if that lets a copy overlap a commit."""
         self._staging_bytes = reservation.memory.nbytes
         is_split = not self._batches and reservation.rows > max(self._batch_rows(run), 1)
         job_rows = run.row + np.array(reservation.blocks)
@@ -316,7 +316,7 @@ class Saver:
             self._batches.append(_Batch(save, run.shards, job_rows[rows], commit, copied))
 
     def _mark_new(self, save: _Save, rows: Int64Array, addresses: Mapping[Shard, Int64Array]) -> None:
-        """Record which granted rows are new blocks.
+        """Record which reserved rows are new blocks.
 
         A missing window or state does not show that: another request may have stored the block's full attention.
         """
@@ -334,13 +334,13 @@ class Saver:
         """Copy each shard's block IDs to their addresses. Returns each row's bytes, and whether it is faulty."""
         sizes, faulty = np.zeros(rows, np.int64), np.zeros(rows, np.bool_)
         for shard, (ids, addresses) in pages.items():
-            granted = np.flatnonzero(addresses)  # the node grants no slot for a page that it has
-            if len(granted):
-                self._copier.save(self._shards[shard].partial(job.partial_tokens), ids[granted], addresses[granted])
-                sizes[granted] += shard.page_bytes
+            reserved = np.flatnonzero(addresses)  # the node reserves no slot for a page that it has
+            if len(reserved):
+                self._copier.save(self._shards[shard].partial(job.partial_tokens), ids[reserved], addresses[reserved])
+                sizes[reserved] += shard.page_bytes
                 if shard in self._checks:
                     started = time.perf_counter()
-                    faulty[granted] |= self._checks[shard].find_faults(addresses[granted])
+                    faulty[reserved] |= self._checks[shard].find_faults(addresses[reserved])
                     self.check_seconds += time.perf_counter() - started
         return sizes, faulty
 

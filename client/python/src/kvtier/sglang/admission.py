@@ -5,7 +5,7 @@ A request is looked up on arrival, but nothing is loaded then. A miss is left to
 linker looks it up again and loads it instead, and SGLang goes on to the next request. ADR 50 has the reasons.
 
 SGLang does not know that it has accepted a loading request. So this module keeps for that request what SGLang has
-granted: its memory, its place in the batch, its adapter's slot, and the first turn after its load.
+given: its memory, its place in the batch, its adapter's slot, and the first turn after its load.
 
 Everything runs on the scheduler thread. Ranks that start different lookups would hang in SGLang's collectives, so only
 the tree, the queue, SGLang's verdicts and results that the ranks have compared decide here. An exception from those is

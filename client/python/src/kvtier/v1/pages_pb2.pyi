@@ -35,7 +35,7 @@ class FetchMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
 class WriteOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     WRITE_OUTCOME_UNSPECIFIED: _ClassVar[WriteOutcome]
-    WRITE_OUTCOME_GRANTED: _ClassVar[WriteOutcome]
+    WRITE_OUTCOME_RESERVED: _ClassVar[WriteOutcome]
     WRITE_OUTCOME_EXISTS: _ClassVar[WriteOutcome]
     WRITE_OUTCOME_IN_FLIGHT: _ClassVar[WriteOutcome]
     WRITE_OUTCOME_STAGING_FULL: _ClassVar[WriteOutcome]
@@ -77,7 +77,7 @@ FETCH_MODE_UNSPECIFIED: FetchMode
 FETCH_MODE_PREFIX: FetchMode
 FETCH_MODE_SET: FetchMode
 WRITE_OUTCOME_UNSPECIFIED: WriteOutcome
-WRITE_OUTCOME_GRANTED: WriteOutcome
+WRITE_OUTCOME_RESERVED: WriteOutcome
 WRITE_OUTCOME_EXISTS: WriteOutcome
 WRITE_OUTCOME_IN_FLIGHT: WriteOutcome
 WRITE_OUTCOME_STAGING_FULL: WriteOutcome

@@ -406,7 +406,7 @@ def test_any_eviction_saves_its_pages(run: Run, policy: str) -> None:
 
 @each_model
 def test_copy_that_ends_after_its_slots_are_reused_is_not_committed(run: Run, node: Node, model: str) -> None:
-    """The scheduler gives up while the node has granted staging memory, and the first copy is about to begin."""
+    """The scheduler gives up while the node has reserved staging memory, and the first copy is about to begin."""
 
     def scenario(server: Server) -> float:
         server.hit(text(1, 30))

@@ -211,7 +211,7 @@ def test_kvtier_costs_what_is_published(
     weights: str, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, read_only: bool
 ) -> None:
     recording_cuda.configure(read_only=read_only)
-    node = nodes(ram="2GiB")  # a smaller one grants less than the default staging memory
+    node = nodes(ram="2GiB")  # a smaller one allows less than the default staging memory
     eventually("the node to allocate its memory", lambda: not is_growing(node), 120)
     with contextlib.closing(Kvtier(weights, node.socket, monkeypatch)) as subject:
         assert measure(subject) == published(0)
