@@ -29,7 +29,7 @@ func TestSpillIsReported(t *testing.T) {
 	}
 
 	written := 0
-	testutil.Eventually(t, "a block that was handed over", func() bool {
+	testutil.Eventually(t, "a block that has moved", func() bool {
 		write(t, c, ns, blockHashes(written, 4))
 		written += 4
 		first := max(0, written-4096)
@@ -38,7 +38,7 @@ func TestSpillIsReported(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, b := range x.Blocks {
-			if strings.HasPrefix(b.Text, "on ") && strings.Contains(b.Text, "handed over by") {
+			if strings.HasPrefix(b.Text, "on ") && strings.Contains(b.Text, "moved from") {
 				return true
 			}
 		}

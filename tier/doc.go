@@ -19,7 +19,7 @@
 // pass that responsibility on (offer.go).
 // Partial blocks of recurrent models stay in RAM, and are low-value once superseded (partial.go).
 // RAM first evicts the blocks that an exclusive engine holds and will save again (engines.go).
-// Blocks that another engine is about to read go last (handover.go).
+// Blocks that another engine is about to read go last (holds.go).
 // Blocks that the object store should receive are queued, but never pinned (uploads.go).
 // A tenant's maximum age overrides every rank (age.go).
 //

@@ -30,12 +30,12 @@ func (h *Hierarchy) CheckInvariants() {
 		for id := range t.uploadHolds.All() {
 			b := c.index.at(id)
 			isHandedOver := t.handovers.Has(id)
-			assertf(b.has(inHandover) && !b.has(dropped) && !isHandedOver, "block %d left in an upload hold", id)
+			assertf(b.has(onHold) && !b.has(dropped) && !isHandedOver, "block %d left in an upload hold", id)
 		}
 		for id := range t.handovers.All() {
 			b := c.index.at(id)
 			assertf(
-				b.has(inHandover) && b.id == id && !b.has(dropped) && c.index.namespaceOf(b).tenant == t,
+				b.has(onHold) && b.id == id && !b.has(dropped) && c.index.namespaceOf(b).tenant == t,
 				"block %d left in a handover",
 				id,
 			)

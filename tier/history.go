@@ -22,12 +22,12 @@ const (
 	RemovalIncomplete                      // some parts did not arrive in time
 	RemovalLeaseLost                       // evicted after its lease was revoked
 	RemovalPending                         // not removed: still being written
-	RemovalHandedOver                      // evicted after a peer had promised to keep it
+	RemovalKeptByPeer                      // evicted after a peer had promised to keep it
 )
 
 // String returns the name used in CLI output.
 func (c RemovalReason) String() string {
-	return [...]string{"unknown", "evicted", "dropped", "unfinished", "lease lost", "being written", "handed over"}[c]
+	return [...]string{"unknown", "evicted", "dropped", "unfinished", "lease lost", "being written", "kept by a peer"}[c]
 }
 
 // RemovalRecord describes when and why a block last left this node, and what is stored now.
@@ -60,7 +60,7 @@ func removalReasonOf(b *block, evicted bool) RemovalReason {
 	case b.has(incomplete):
 		return RemovalIncomplete
 	case evicted && b.state == keptByPeer:
-		return RemovalHandedOver
+		return RemovalKeptByPeer
 	case evicted:
 		return RemovalEvicted
 	}

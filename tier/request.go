@@ -46,7 +46,7 @@ type FetchRequest struct {
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
 	// It has a lower priority than engines' loads.
 	Migration bool
-	// Handover protects the blocks for an engine that is about to read them; see handover.go.
+	// Handover protects the blocks for an engine that is about to read them; see holds.go.
 	Handover bool
 	// Spilled describes each block of a Migration that a peer is spilling to this node.
 	Spilled []OfferedBlock
@@ -85,7 +85,7 @@ type ReserveRequest struct {
 	ExpectedParts paging.PartSet     // parts that must arrive within IncompleteTimeout; empty means Parts
 	NUMANodes     []int              // as in FetchRequest
 	Durable       bool               // flush blocks that already exist, as a durable Commit would
-	Handover      bool               // another engine is about to read the blocks and Parent; see handover.go
+	Handover      bool               // another engine is about to read the blocks and Parent; see holds.go
 	Local         bool               // store the blocks even if a peer has them; implied by Durable and Handover
 	MaxRows       int                // further rows get OutcomeStagingFull; 0 means no limit
 	Deadline      time.Time          // when the reservation expires; required

@@ -30,7 +30,7 @@ const (
 	maxRemovalsPerScan    = 1024
 
 	// cutOffTimeout is how long a node's link to the leader must fail before the node is marked down. It
-	// leaves the leader time to hand over to a voter that the node can reach.
+	// leaves the leader time to transfer the leadership to a voter that the node can reach.
 	cutOffTimeout = 15 * time.Second
 )
 

@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 )
 
-func TestLeaderWithoutTheStoreHandsOver(t *testing.T) {
+func TestLeaderWithoutTheStoreStepsDown(t *testing.T) {
 	testutil.SkipIfShort(t)
 
 	// The nodes are numbered from the first leader, which cannot use the store.

@@ -26,9 +26,9 @@ const (
 	maxSmallBytes      = 32 << 20
 	nodeDownTimeout    = 30 * time.Second // before the steps involving a down node fail
 	maxStalls          = 3                // consecutive drain rounds without progress
-	// handoverTimeout limits waiting for backups to move and for takeovers. It exceeds the session
+	// blockedTimeout limits waiting for backups to move and for takeovers. It exceeds the session
 	// service's own repair intervals.
-	handoverTimeout = time.Minute
+	blockedTimeout = time.Minute
 	// windUpTimeout is how long after its deadline a drain may take to count what it leaves. On a full-size node that is
 	// short of CPU, the scans take about a minute.
 	windUpTimeout = 3 * time.Minute
@@ -370,7 +370,7 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		// Migrations started outside the drain finish on their own, unless their source is down.
 		if n == obs.sessions.migrating {
 			d.status = "waiting for " + units.Count(n, "migration") + " started outside the drain (see kvtier sessions)"
-			if n == obs.sessions.awaitingTakeover && obs.blockedFor >= handoverTimeout {
+			if n == obs.sessions.awaitingTakeover && obs.blockedFor >= blockedTimeout {
 				d.newState = planFailed
 				d.reason = fmt.Sprintf(
 					"the node cannot take over %s from failed sources (see its log); "+
@@ -437,7 +437,7 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 func (d *decision) awaitBackups(obs *observation) {
 	n := obs.sessions
 	d.status = fmt.Sprintf("moving the backups of %s to other nodes", units.Count(n.backups, "session"))
-	if obs.blockedFor < handoverTimeout {
+	if obs.blockedFor < blockedTimeout {
 		return
 	}
 

@@ -131,7 +131,7 @@ func TestOverdueDrain(t *testing.T) {
 }
 
 // A drain waits until other nodes have taken over the session backups that the drained node keeps.
-// After handoverTimeout, it fails with a reason that says why they have not.
+// After blockedTimeout, it fails with a reason that says why they have not.
 func TestBackupsBlockDrain(t *testing.T) {
 	node := ids.NodeID{1}
 	p := &dirstate.Plan{Kind: drainKind, Node: node[:], State: planRunning}
@@ -142,8 +142,8 @@ func TestBackupsBlockDrain(t *testing.T) {
 		wantReason string
 	}{
 		{sessionCount{backups: 3}, 0, 0, ""},
-		{sessionCount{backups: 3, ownerDownBackups: 2}, handoverTimeout, planFailed, "no other node accepts"},
-		{sessionCount{backups: 2, ownerDownBackups: 2}, handoverTimeout, planFailed, "whose owners are down"},
+		{sessionCount{backups: 3, ownerDownBackups: 2}, blockedTimeout, planFailed, "no other node accepts"},
+		{sessionCount{backups: 2, ownerDownBackups: 2}, blockedTimeout, planFailed, "whose owners are down"},
 		{sessionCount{}, time.Hour, planDone, ""},
 	} {
 		d := decide(p, &observation{

@@ -38,7 +38,7 @@ const (
 // decide and acts on the decision.
 //
 // A drain has rounds and attempts. A round is one list of steps in the plan's record. An attempt is
-// one run of the evacuation, in which the draining node hands over its blocks.
+// one run of the evacuation, in which the draining node offers its blocks.
 // The driver's own state is not replicated; a new leader continues from the record.
 type driver struct {
 	r    *Runner

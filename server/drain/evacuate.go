@@ -227,7 +227,7 @@ func (e *evacuation) run(ctx context.Context) {
 
 	// Pages should follow their sessions, but a session that is stuck must not use up their time.
 	sessionsHaveLeft := func() bool { return e.r.countSessions(e.r.cfg.Self).owned == 0 }
-	await(ctx, min(handoverTimeout, e.timeLeft()/2), sessionsHaveLeft)
+	await(ctx, min(blockedTimeout, e.timeLeft()/2), sessionsHaveLeft)
 	e.offerSessions(ctx)
 	unoffered := e.runPasses(ctx)
 	if !sessionsHaveLeft() && await(ctx, maxOptionDuration, sessionsHaveLeft) {

@@ -21,7 +21,7 @@ func TestDrainAvoidsAPeerThatIsShuttingDown(t *testing.T) {
 		// A peer that has copies is otherwise the first choice for those blocks.
 		stopping, survivor := peers[0], peers[1]
 		stopping.put(1, blocks)
-		stopping.Cluster.HandOverVote(t.Context())
+		stopping.Cluster.TransferVote(t.Context())
 
 		survivor.mustDrain(drained)
 		drained.Crash()
@@ -46,7 +46,7 @@ func TestStoppingNodeRefusesASessionBeforeItsPeersKnow(t *testing.T) {
 		// With no time left, the node announces nothing.
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
-		stopping.Cluster.HandOverVote(ctx)
+		stopping.Cluster.TransferVote(ctx)
 
 		if err := source.sessionService.StartMigration(t.Context(), "t/a", stopping.ID, 0, 10*time.Second); err != nil {
 			t.Fatal(err)

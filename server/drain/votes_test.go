@@ -36,8 +36,8 @@ func (tc *testCluster) stopDrained(nodes ...*testNode) {
 	}
 }
 
-// A drained leader hands over its vote and leadership, so stopping it causes no election.
-func TestDrainedLeaderHandsOverVote(t *testing.T) {
+// A drained leader transfers its vote and leadership, so stopping it causes no election.
+func TestDrainedLeaderTransfersVote(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		drained := tc.Leader()

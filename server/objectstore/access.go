@@ -52,7 +52,7 @@ type accessTracker struct {
 	restErr   error // the cause of the current rest, if a follower's polls cannot find it
 }
 
-// observe adds a sample and returns the verdict. A leader that is failing hands over to a node that is
+// observe adds a sample and returns the verdict. A leader that is failing transfers the leadership to a node that is
 // working. The unspecified verdict is neither, so it causes no election.
 func (t *accessTracker) observe(sample accessSample, now time.Time) kvtierv1.ObjectStoreAccess {
 	// A node that loses the leadership while its verdict is "failing" has failed as the leader.

@@ -112,7 +112,7 @@ func (w *world) checkSaveIsReadable(p *process, q *prompt, blocks int, began tim
 	// until the peer's claims reach the directory.
 	removals, _, _ := p.inside.Hierarchy.History(q.ns.id, q.hashes(blocks))
 	wasEvicted := slices.ContainsFunc(removals, func(removal tier.RemovalRecord) bool {
-		isEviction := removal.Reason == tier.RemovalEvicted || removal.Reason == tier.RemovalHandedOver
+		isEviction := removal.Reason == tier.RemovalEvicted || removal.Reason == tier.RemovalKeptByPeer
 		return isEviction && removal.At.After(began.Add(-time.Second))
 	})
 	if wasEvicted && p.isFullFor(q.ns.Tenant) {
@@ -339,7 +339,7 @@ func (w *world) checkOwnsNoSession(drained *process) {
 }
 
 // checkRemoved: the cluster removes a node that has stopped with remove-after-stop, and records that. Another incident
-// may keep the node from announcing its stop or from handing over its vote; the result is then an error.
+// may keep the node from announcing its stop or from transferring its vote; the result is then an error.
 func (w *world) checkRemoved(m *machine, stopped time.Time) error {
 	isRemoval := func(record *kvtierv1.AuditRecord) bool {
 		return record.GetAction() == "node removed" && slices.Contains(strings.Fields(record.GetSubject()), m.name)

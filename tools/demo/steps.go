@@ -109,7 +109,7 @@ func (r *SessionReport) drainStep() Step {
 	before := r.SessionsAfterRebalance
 	after := r.SessionsAfterDrain
 	s := Step{Name: "Drain", Command: drainCommand, Text: fmt.Sprintf(
-		"n1 handed over %d sessions and %d MiB, and stopped. No page was lost.", before[0], r.DrainedBytes>>20)}
+		"n1 moved %d sessions and %d MiB, and stopped. No page was lost.", before[0], r.DrainedBytes>>20)}
 	s.require(after[0] == 0, "n1 still has %d sessions", after[0])
 	s.require(after.total() == before.total(), "%d of %d sessions remain", after.total(), before.total())
 	s.require(r.DrainedBytes > 0, "no page was copied")

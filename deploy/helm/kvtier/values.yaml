@@ -172,7 +172,7 @@ tenants: []
 tokenSecret: ""
 
 # How long a pod may take to stop; at least 20. The node has 15 seconds less, and at most 10 minutes, to
-# hand over its vote, flush dirty pages and finish uploads. Stopping a pod does not drain it.
+# transfer its vote, flush dirty pages and finish uploads. Stopping a pod does not drain it.
 terminationGracePeriodSeconds: 45
 
 # Additional keys for the configuration file. Changing them restarts the pods.

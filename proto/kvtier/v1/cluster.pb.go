@@ -41,7 +41,7 @@ const (
 	// Still being written.
 	AbsenceCause_ABSENCE_CAUSE_BEING_WRITTEN AbsenceCause = 5
 	// Evicted after another node had promised to keep it.
-	AbsenceCause_ABSENCE_CAUSE_HANDED_OVER AbsenceCause = 6
+	AbsenceCause_ABSENCE_CAUSE_KEPT_BY_PEER AbsenceCause = 6
 )
 
 // Enum value maps for AbsenceCause.
@@ -53,7 +53,7 @@ var (
 		3: "ABSENCE_CAUSE_UNFINISHED",
 		4: "ABSENCE_CAUSE_LEASE_LOST",
 		5: "ABSENCE_CAUSE_BEING_WRITTEN",
-		6: "ABSENCE_CAUSE_HANDED_OVER",
+		6: "ABSENCE_CAUSE_KEPT_BY_PEER",
 	}
 	AbsenceCause_value = map[string]int32{
 		"ABSENCE_CAUSE_UNSPECIFIED":   0,
@@ -62,7 +62,7 @@ var (
 		"ABSENCE_CAUSE_UNFINISHED":    3,
 		"ABSENCE_CAUSE_LEASE_LOST":    4,
 		"ABSENCE_CAUSE_BEING_WRITTEN": 5,
-		"ABSENCE_CAUSE_HANDED_OVER":   6,
+		"ABSENCE_CAUSE_KEPT_BY_PEER":  6,
 	}
 )
 
@@ -597,15 +597,15 @@ const file_kvtier_v1_cluster_proto_rawDesc = "" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x18\n" +
 	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1c\n" +
 	"\tunclaimed\x18\x04 \x01(\bR\tunclaimed\x12\x16\n" +
-	"\x06listed\x18\x05 \x01(\bR\x06listed*\xdf\x01\n" +
+	"\x06listed\x18\x05 \x01(\bR\x06listed*\xe0\x01\n" +
 	"\fAbsenceCause\x12\x1d\n" +
 	"\x19ABSENCE_CAUSE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15ABSENCE_CAUSE_EVICTED\x10\x01\x12\x19\n" +
 	"\x15ABSENCE_CAUSE_DROPPED\x10\x02\x12\x1c\n" +
 	"\x18ABSENCE_CAUSE_UNFINISHED\x10\x03\x12\x1c\n" +
 	"\x18ABSENCE_CAUSE_LEASE_LOST\x10\x04\x12\x1f\n" +
-	"\x1bABSENCE_CAUSE_BEING_WRITTEN\x10\x05\x12\x1d\n" +
-	"\x19ABSENCE_CAUSE_HANDED_OVER\x10\x062O\n" +
+	"\x1bABSENCE_CAUSE_BEING_WRITTEN\x10\x05\x12\x1e\n" +
+	"\x1aABSENCE_CAUSE_KEPT_BY_PEER\x10\x062O\n" +
 	"\x0eClusterService\x12=\n" +
 	"\x06Locate\x12\x18.kvtier.v1.LocateRequest\x1a\x19.kvtier.v1.LocateResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
 

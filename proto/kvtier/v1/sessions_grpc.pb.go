@@ -49,7 +49,7 @@ type SessionsServiceClient interface {
 	OpenSession(ctx context.Context, in *OpenSessionRequest, opts ...grpc.CallOption) (*OpenSessionResponse, error)
 	// AppendSession appends blocks. It is idempotent: overlapping blocks are compared.
 	//
-	// It fails with FROZEN during a handover, MOVED once another node owns the session, and
+	// It fails with FROZEN while a migration commits, MOVED once another node owns the session, and
 	// UNAVAILABLE without a quorum. The engine should then buffer its appends and keep decoding.
 	// OVER_QUOTA means that the session or tenant has reached its block limit.
 	AppendSession(ctx context.Context, in *AppendSessionRequest, opts ...grpc.CallOption) (*AppendSessionResponse, error)
@@ -170,7 +170,7 @@ type SessionsServiceServer interface {
 	OpenSession(context.Context, *OpenSessionRequest) (*OpenSessionResponse, error)
 	// AppendSession appends blocks. It is idempotent: overlapping blocks are compared.
 	//
-	// It fails with FROZEN during a handover, MOVED once another node owns the session, and
+	// It fails with FROZEN while a migration commits, MOVED once another node owns the session, and
 	// UNAVAILABLE without a quorum. The engine should then buffer its appends and keep decoding.
 	// OVER_QUOTA means that the session or tenant has reached its block limit.
 	AppendSession(context.Context, *AppendSessionRequest) (*AppendSessionResponse, error)

@@ -272,7 +272,7 @@ type blockEvidence struct {
 	unclaimed           []unclaimedCopy          // parts on peers that the directory does not list
 	removals            []*kvtierv1.BlockHistory // the most recent removal on any node
 	removedOn           []string                 // the node of that removal
-	handedOverBy        []string                 // a node that evicted the block because a peer kept it
+	movedFrom           []string                 // a node that evicted the block because a peer kept it
 	reshardedFrom       []uint32                 // the tensor-parallel size of the sibling that serves the block, or 0
 
 	// These describe the call as a whole.
@@ -321,7 +321,7 @@ func (e *blockEvidence) collect(ctx context.Context) {
 	e.unclaimed = make([]unclaimedCopy, count)
 	e.removals = make([]*kvtierv1.BlockHistory, count)
 	e.removedOn = make([]string, count)
-	e.handedOverBy = make([]string, count)
+	e.movedFrom = make([]string, count)
 	self := s.Locator.Self()
 	for i := range e.local {
 		if !e.local[i].IsEmpty() {
@@ -565,26 +565,26 @@ func (e *blockEvidence) recordHistory(node string, history *kvtierv1.GetBlockHis
 		}
 
 		// A node that handed the block over did not lose it, so any other removal explains a miss better.
-		if b.GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_HANDED_OVER {
-			e.handedOverBy[i] = node
+		if b.GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_KEPT_BY_PEER {
+			e.movedFrom[i] = node
 			if e.removals[i] == nil {
 				e.removals[i], e.removedOn[i] = b, node
 			}
 			continue
 		}
-		isWeaker := e.removals[i] == nil || e.removals[i].GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_HANDED_OVER
+		isWeaker := e.removals[i] == nil || e.removals[i].GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_KEPT_BY_PEER
 		if isWeaker || b.GetAt().AsTime().After(e.removals[i].GetAt().AsTime()) {
 			e.removals[i], e.removedOn[i] = b, node
 		}
 	}
 }
 
-// handover returns a remark on the node that spilled block i or gave it up as a duplicate, or "".
-func (e *blockEvidence) handover(i int) string {
-	if e.handedOverBy[i] == "" {
+// moveRemark returns a remark on the node that spilled block i or gave it up as a duplicate, or "".
+func (e *blockEvidence) moveRemark(i int) string {
+	if e.movedFrom[i] == "" {
 		return ""
 	}
-	return ", handed over by " + e.handedOverBy[i]
+	return ", moved from " + e.movedFrom[i]
 }
 
 // verdict explains block i of a chain with the given usable prefix. The cases are ordered from best to worst.
@@ -615,7 +615,7 @@ func (e *blockEvidence) verdict(i, usableBlocks int) *kvtierv1.BlockExplanation 
 			kvtierv1.Verdict_VERDICT_HIT_REMOTE,
 			"on %s%s",
 			strings.Join(e.holders[i], " and "),
-			e.handover(i),
+			e.moveRemark(i),
 		)
 	case i < usableBlocks && required.IsEmpty():
 		return result(kvtierv1.Verdict_VERDICT_HIT_HERE, "the hit needs no page of it")
@@ -685,9 +685,9 @@ func (e *blockEvidence) explainAbsent(
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_LEASE_LOST:
 			return result(kvtierv1.Verdict_VERDICT_LEASE_LOST,
 				"evicted by %s at %s, after an overdue lease was revoked", e.removedOn[i], when)
-		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_HANDED_OVER:
+		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_KEPT_BY_PEER:
 			return result(kvtierv1.Verdict_VERDICT_EVICTED,
-				"evicted by %s at %s, after handing it over to a peer that no longer has it", e.removedOn[i], when)
+				"evicted by %s at %s, after moving it to a peer that no longer has it", e.removedOn[i], when)
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_UNFINISHED:
 			return result(kvtierv1.Verdict_VERDICT_PART_MISSING,
 				"dropped by %s at %s because some parts were not committed in time", e.removedOn[i], when)
@@ -697,7 +697,7 @@ func (e *blockEvidence) explainAbsent(
 				"evicted by %s at %s%s",
 				e.removedOn[i],
 				when,
-				e.handover(i),
+				e.moveRemark(i),
 			)
 		}
 	}

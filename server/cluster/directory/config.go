@@ -50,7 +50,7 @@ type Config struct {
 	Quarantine func(dir string) (kept string, err error)
 	// Clock is the local wall clock. The default is time.Now.
 	Clock func() time.Time
-	// StoreAccess reports whether this node can use the object store. A leader that cannot hands over.
+	// StoreAccess reports whether this node can use the object store. A leader that cannot use it transfers the leadership.
 	StoreAccess func() kvtierv1.ObjectStoreAccess
 
 	// ElectionTimeout is Raft's heartbeat and election timeout. Failover takes about twice as long.

@@ -7,7 +7,7 @@
 //     Raft. ReadLatest is linearizable and works only on the leader.
 //   - Directory.Propose forwards a command to the leader and retries until its outcome is known.
 //   - Claimer keeps this node's claims in sync with what it holds.
-//   - The leader manages the set of voters (leader.go), and hands over to a voter that more nodes can
+//   - The leader manages the set of voters (leader.go), and transfers the leadership to a voter that more nodes can
 //     reach (partition.go). voterchange.go deals with its loss during a change of voters.
 //   - StaleReason reports that the replica is cut off or behind (freshness.go).
 //   - A replica whose disk hangs or fails isolates itself and restarts Raft when the disk recovers
@@ -36,7 +36,7 @@
 // Elections:
 //
 //   - deadLeaderWatch: a candidate names a dead leader forever, and refuses all votes.
-//     TestLeaderDiesDuringHandover.
+//     TestLeaderDiesDuringTransfer.
 //   - Directory.Leader's test for contact: such a candidate, and a replica whose disk hangs, report a
 //     leader that does not work. TestHungReplicaKnowsNoLeader.
 //   - electionBackoff: on slow disks, each election is overtaken by the next.
@@ -80,7 +80,7 @@
 //   - Directory.isolate: a leader whose disk hangs keeps sending heartbeats (hashicorp/raft#503).
 //     TestLeaderDiskHangs.
 //   - commitTick: a leader cannot commit, because a transfer of leadership hangs
-//     (hashicorp/raft#696). TestInterruptedHandOver.
+//     (hashicorp/raft#696). TestInterruptedLeadershipTransfer.
 //   - diskMonitor hides errors: the library panics if it cannot save its term, or read an entry or a
 //     snapshot. TestFollowerCannotSaveItsTerm, TestEntryCannotBeRead, TestRestoredSnapshotCannotBeRead.
 //   - snapshotStore lists only the latest snapshot: the library falls back to an older one, which the

@@ -67,7 +67,7 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 	})
 }
 
-// A leader with a full or failing disk hands over to another node.
+// A leader with a full or failing disk transfers the leadership to another node.
 func TestLeaderDiskFails(t *testing.T) {
 	t.Parallel()
 	for _, fault := range []error{syscall.ENOSPC, syscall.EIO} {

@@ -62,7 +62,7 @@ func (d *Directory) leaderLoop() {
 			continue
 		}
 
-		if d.handOverIfImpaired(r, &leader) {
+		if d.transferLeadershipIfImpaired(r, &leader) {
 			continue
 		}
 
@@ -257,7 +257,7 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 
 	change, needed := topology.NextChange(replicas, members, d.cfg.ID, d.cfg.ReplaceAfter)
 
-	// A leader that has released itself may exit at any moment, and would leave a handover half done.
+	// A leader that has released itself may exit at any moment, and would leave a leadership transfer half done.
 	if d.nodeRecord(d.cfg.ID).StopPhase == dirstate.StopReleased && d.isStopping.Load() {
 		needed = false
 	}

@@ -18,18 +18,18 @@ import (
 // one that can use the object store, because no node can upload unless the leader can.
 
 const (
-	// handoverDelay is how long a leader waits after it finds a broken link. By then the other voters
+	// transferDelay is how long a leader waits after it finds a broken link. By then the other voters
 	// have probed their own links, so a fault that affects them too causes no election.
-	handoverDelay = 5 * time.Second
+	transferDelay = 5 * time.Second
 
 	// refusalTimeouts is the number of election timeouts without a leader after which a voter supports
 	// even a candidate to which its link is broken. Such a leader is better than none.
 	refusalTimeouts = 20
 )
 
-// handOverIfImpaired transfers the leadership if this leader has broken links or cannot use the object
+// transferLeadershipIfImpaired transfers the leadership if this leader has broken links or cannot use the object
 // store, and another voter would do better. It reports whether it did.
-func (d *Directory) handOverIfImpaired(r *replica, leader *leaderState) bool {
+func (d *Directory) transferLeadershipIfImpaired(r *replica, leader *leaderState) bool {
 	members := d.cfg.Peers.Members()
 	isCutOff := slices.ContainsFunc(members, func(m topology.Member) bool { return m.Link.Broken() })
 	lacksStore := d.cfg.StoreAccess() == kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_FAILING
@@ -40,7 +40,7 @@ func (d *Directory) handOverIfImpaired(r *replica, leader *leaderState) bool {
 	if leader.impairedSince.IsZero() {
 		leader.impairedSince = time.Now()
 	}
-	if time.Since(leader.impairedSince) < handoverDelay {
+	if time.Since(leader.impairedSince) < transferDelay {
 		return false
 	}
 

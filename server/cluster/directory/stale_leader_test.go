@@ -11,8 +11,8 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
 )
 
-// A leader dies during a handover to a slow voter, whose log is shorter than that of the third. Those two elect one.
-func TestLeaderDiesDuringHandover(t *testing.T) {
+// A leader dies during a leadership transfer to a slow voter, whose log is shorter than that of the third. Those two elect one.
+func TestLeaderDiesDuringTransfer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 3)

@@ -95,7 +95,7 @@ class SessionsServiceServicer(object):
     def AppendSession(self, request, context):
         """AppendSession appends blocks. It is idempotent: overlapping blocks are compared.
 
-        It fails with FROZEN during a handover, MOVED once another node owns the session, and
+        It fails with FROZEN while a migration commits, MOVED once another node owns the session, and
         UNAVAILABLE without a quorum. The engine should then buffer its appends and keep decoding.
         OVER_QUOTA means that the session or tenant has reached its block limit.
         """

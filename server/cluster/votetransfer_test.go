@@ -29,8 +29,8 @@ func (tc *testCluster) terminate(gap time.Duration, nodes ...*testNode) {
 			time.Sleep(time.Duration(i) * gap)
 			start := time.Now()
 			n.Terminate()
-			if time.Since(start) >= clustertest.HandoverTimeout {
-				tc.T.Errorf("the handover of node %d timed out", n.Index)
+			if time.Since(start) >= clustertest.VoteTransferTimeout {
+				tc.T.Errorf("the vote transfer of node %d timed out", n.Index)
 			}
 		})
 	}
@@ -72,7 +72,7 @@ func (tc *testCluster) shuffled(rng *rand.Rand) []*testNode {
 }
 
 // withStopSeeds runs a test for each seed, on links with random delays. gap is a random time between stops,
-// which mostly makes one fall into the handover of another.
+// which mostly makes one fall into the vote transfer of another.
 func withStopSeeds(t *testing.T, sizes []int, test func(tc *testCluster, rng *rand.Rand, gap time.Duration)) {
 	t.Helper()
 	first, count := clustertest.Seeds(1, 10)
@@ -222,7 +222,7 @@ func TestScheduledRemovalOutlivesTheLeader(t *testing.T) {
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
 		const delay = time.Minute
 		stop := func(n *testNode) {
-			n.Cluster.HandOverVote(t.Context())
+			n.Cluster.TransferVote(t.Context())
 			if err := n.Cluster.Directory().ScheduleRemoval(t.Context(), n.Incarnation, delay); err != nil {
 				t.Fatal(err)
 			}

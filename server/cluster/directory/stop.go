@@ -28,10 +28,10 @@ const (
 	stopRequestTimeout = 500 * time.Millisecond
 )
 
-// HandOverVote announces that this incarnation of the node is stopping, and waits until the leader has moved
+// TransferVote announces that this incarnation of the node is stopping, and waits until the leader has moved
 // its vote or has found no successor. It returns paging.ErrUnavailable if there is no quorum or ctx ends.
 // The node can stop in any case.
-func (d *Directory) HandOverVote(ctx context.Context, incarnation ids.Incarnation) error {
+func (d *Directory) TransferVote(ctx context.Context, incarnation ids.Incarnation) error {
 	d.isStopping.Store(true)
 	request := &kvtierv1.SetNodeState{
 		Node: d.cfg.ID[:], Incarnation: uint64(incarnation), StopPhase: dirstate.StopRequested,
@@ -43,7 +43,7 @@ func (d *Directory) HandOverVote(ctx context.Context, incarnation ids.Incarnatio
 }
 
 // ScheduleRemoval asks the leader to remove this node after delay, unless it has joined again by then. See
-// dirstate.Node.RemoveAtMillis for what the caller must ensure first. It fails like HandOverVote, and may have taken
+// dirstate.Node.RemoveAtMillis for what the caller must ensure first. It fails like TransferVote, and may have taken
 // effect even then.
 func (d *Directory) ScheduleRemoval(ctx context.Context, incarnation ids.Incarnation, delay time.Duration) error {
 	request := &kvtierv1.SetNodeState{
@@ -85,7 +85,7 @@ func (d *Directory) announceStop(
 	}
 }
 
-// IsStopping reports whether HandOverVote has been called. The log may not show that yet.
+// IsStopping reports whether TransferVote has been called. The log may not show that yet.
 func (d *Directory) IsStopping() bool { return d.isStopping.Load() }
 
 // isQuorumGone reports whether waiting for a release is pointless, as it is for the last nodes of a cluster

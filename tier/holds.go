@@ -16,10 +16,10 @@ import (
 // The object store is such a reader too, of new blocks. Their handover is weaker, and is called an upload hold:
 // it ranks like the lowest priority, and ends with the upload.
 const (
-	handoverTimeout = time.Minute
+	holdTimeout = time.Minute
 
-	// Beyond 1/handoverDivisor of a tenant's RAM, its oldest handover blocks lose their protection.
-	handoverDivisor = 2
+	// Beyond 1/holdDivisor of a tenant's RAM, its oldest handover blocks lose their protection.
+	holdDivisor = 2
 )
 
 // startHandover protects b, which may be nil, or renews its protection. b stops being low-value or outgoing.
@@ -33,22 +33,22 @@ func (c *catalog) startHandover(b *block) {
 	list := &n.tenant.handovers
 	list.Remove(b.id)
 	list.PushBack(b.id, n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)))
-	c.setFlag(b, inHandover, true)
+	c.setFlag(b, onHold, true)
 	c.keep(b, adoptHandover)
 	c.restore(b)
 
-	for i := 0; i < maxHoldCost && list.Bytes > cmp.Or(share.capacity, share.limit)/handoverDivisor; i++ {
-		c.endHandover(c.index.at(list.Front))
+	for i := 0; i < maxHoldCost && list.Bytes > cmp.Or(share.capacity, share.limit)/holdDivisor; i++ {
+		c.endHold(c.index.at(list.Front))
 	}
 }
 
-// endHandover ends the protection of b, if it has any.
-func (c *catalog) endHandover(b *block) {
-	if b.has(inHandover) {
+// endHold ends the hold on b, if it has any.
+func (c *catalog) endHold(b *block) {
+	if b.has(onHold) {
 		t := c.index.namespaceOf(b).tenant
 		t.handovers.Remove(b.id)
 		t.uploadHolds.Remove(b.id)
-		c.setFlag(b, inHandover, false)
+		c.setFlag(b, onHold, false)
 	}
 }
 
@@ -57,32 +57,32 @@ func (c *catalog) endHandover(b *block) {
 func (c *catalog) startUploadHold(b *block) {
 	n, share := c.index.namespaceOf(b), c.ram.shareOf(b)
 	t, bytes := n.tenant, n.slotBytesOf(n.pagesAt(int(b.position), n.allParts))
-	hasRoom := t.uploadHolds.Bytes+t.handovers.Bytes+bytes <= cmp.Or(share.capacity, share.limit)/handoverDivisor
+	hasRoom := t.uploadHolds.Bytes+t.handovers.Bytes+bytes <= cmp.Or(share.capacity, share.limit)/holdDivisor
 	if hasRoom && !t.uploadsLag && c.index.rank(b).rank == 0 {
 		t.uploadHolds.PushBack(b.id, bytes)
-		c.setFlag(b, inHandover, true)
+		c.setFlag(b, onHold, true)
 	}
 }
 
 // endUploadHold undoes startUploadHold.
 func (c *catalog) endUploadHold(b *block) {
 	if c.index.hasUploadHold(b) {
-		c.endHandover(b)
+		c.endHold(b)
 	}
 }
 
 func (idx *index) hasUploadHold(b *block) bool {
-	return b.has(inHandover) && idx.namespaceOf(b).tenant.uploadHolds.Has(b.id)
+	return b.has(onHold) && idx.namespaceOf(b).tenant.uploadHolds.Has(b.id)
 }
 
-// expireHandovers ends a tenant's handovers that are due. It calls yield between blocks.
-func (c *catalog) expireHandovers(t *tenant, now time.Time, yield func()) {
-	for t.handovers.Front != 0 && t.handovers.FrontAge(now) >= handoverTimeout {
-		c.endHandover(c.index.at(t.handovers.Front))
+// expireHolds ends a tenant's holds that are due. It calls yield between blocks.
+func (c *catalog) expireHolds(t *tenant, now time.Time, yield func()) {
+	for t.handovers.Front != 0 && t.handovers.FrontAge(now) >= holdTimeout {
+		c.endHold(c.index.at(t.handovers.Front))
 		yield()
 	}
-	for t.uploadHolds.Front != 0 && t.uploadHolds.FrontAge(now) >= handoverTimeout {
-		c.endHandover(c.index.at(t.uploadHolds.Front))
+	for t.uploadHolds.Front != 0 && t.uploadHolds.FrontAge(now) >= holdTimeout {
+		c.endHold(c.index.at(t.uploadHolds.Front))
 		t.uploadsLag = true
 		yield()
 	}
