@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/auth/conngate"
 )
 
 // httpServer serves the metrics, health, router and console endpoints.
@@ -23,7 +23,7 @@ type httpServer struct {
 }
 
 // newHTTPServer returns a server that takes ownership of l. The connections of l must have passed
-// through an admission.Gate, which limits unauthenticated connections. refused is incremented for
+// through an conngate.Gate, which limits unauthenticated connections. refused is incremented for
 // each connection that sends data but no valid HTTP request.
 func newHTTPServer(l net.Listener, refused *atomic.Uint64, log *slog.Logger) *httpServer {
 	mux := http.NewServeMux()
@@ -56,7 +56,7 @@ type httpConnTracker struct {
 
 // connActivity records what a connection has sent.
 type connActivity struct {
-	socket      *admission.Conn
+	socket      *conngate.Conn
 	localUser   func() (uid uint32, ok bool) // the owner of a loopback client; looked up on first use
 	sentData    bool                         // guarded by httpConnTracker.mu
 	sentRequest atomic.Bool
@@ -71,7 +71,7 @@ func (t *httpConnTracker) onConnect(ctx context.Context, c net.Conn) context.Con
 	if secure, ok := c.(*tls.Conn); ok {
 		socket = secure.NetConn()
 	}
-	activity := &connActivity{socket: socket.(*admission.Conn)}
+	activity := &connActivity{socket: socket.(*conngate.Conn)}
 	activity.localUser = sync.OnceValues(func() (uint32, bool) { return auth.LoopbackUser(socket) })
 
 	t.mu.Lock()

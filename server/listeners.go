@@ -13,7 +13,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/auth/conngate"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/sockets"
@@ -36,8 +36,8 @@ type listeners struct {
 	https   *httpServer     // optional
 	metrics *httpServer     // optional
 
-	gate        *admission.Gate // limits the unauthenticated connections of all gRPC and HTTP listeners
-	httpRefused atomic.Uint64   // HTTP connections that sent data but no valid request
+	gate        *conngate.Gate // limits the unauthenticated connections of all gRPC and HTTP listeners
+	httpRefused atomic.Uint64  // HTTP connections that sent data but no valid request
 
 	socketsMu     sync.Mutex   // keeps a check of the Unix sockets apart from close
 	socketMissing bool         // at the last check
@@ -59,7 +59,7 @@ func (l *listeners) open(
 		listen = network.Listen
 	}
 
-	l.gate = admission.NewGate(admission.Limits{
+	l.gate = conngate.NewGate(conngate.Limits{
 		Conns: maxAnonymousConns, Timeout: cfg.AuthTimeout, HandshakeBytes: maxHandshakeBytes,
 	})
 	if cfg.Listen != config.Off {

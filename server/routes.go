@@ -61,7 +61,7 @@ func (g *httpGuard) register(h *httpServer, routes []auth.Route) {
 }
 
 // admit authorizes a request and returns a context with its caller. A new connection counts against
-// the limit on unauthenticated connections (see admission.Gate). Its first authenticated request
+// the limit on unauthenticated connections (see conngate.Gate). Its first authenticated request
 // makes it count against the caller's tenant instead.
 func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Route) (context.Context, error) {
 	conn := r.Context().Value(activityKey{}).(*connActivity)

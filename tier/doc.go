@@ -54,7 +54,7 @@
 //	evictor        slot allocation in RAM and HBM
 //
 // Requests combine these components. A fetch decides which blocks it can return and pins them, its
-// loader transfers the missing pages once the loadQueue has admitted it, and a Reservation writes
+// loader transfers the missing pages once the ramQueue has found room for them, and a Reservation writes
 // new blocks.
 //
 // The parts that need no index are packages of their own: policy, writebudget, waittime and speed, and

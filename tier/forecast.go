@@ -30,8 +30,8 @@ const (
 	maxForecast = 24 * time.Hour
 )
 
-// Admission is the decision on a load.
-type Admission struct {
+// LoadDecision is the result of AdmitLoad.
+type LoadDecision struct {
 	Declined bool          // the engine should compute the blocks after Blocks
 	Blocks   int           // the usable prefix to load
 	Forecast time.Duration // the predicted wait for the whole hit
@@ -43,9 +43,9 @@ type Admission struct {
 //
 // It uses the request's Namespace, Hashes, FirstBlock, Parts, NUMANodes, Engine and Load. It leaves nothing pinned,
 // and waits for less than half a second. It returns the errors of Lookup.
-func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait time.Duration) (Admission, error) {
+func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait time.Duration) (LoadDecision, error) {
 	if req.Load.ID == 0 {
-		return Admission{}, fmt.Errorf("a load needs an id other than 0: %w", paging.ErrInvalid)
+		return LoadDecision{}, fmt.Errorf("a load needs an id other than 0: %w", paging.ErrInvalid)
 	}
 
 	f := h.newFetch(req)
@@ -54,7 +54,7 @@ func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait tim
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if err := f.beginLocked(); err != nil {
-		return Admission{}, err
+		return LoadDecision{}, err
 	}
 
 	reads := f.planReadsLocked(ctx)
@@ -63,43 +63,43 @@ func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait tim
 		f.tryDisksLocked(ctx, reads, maxWait)
 	}
 	if h.lifecycle.closed { // the lock may have been released
-		return Admission{}, paging.ErrClosed
+		return LoadDecision{}, paging.ErrClosed
 	}
 
-	admission := f.decideLocked(reads, certainRows, maxWait)
-	if admission.Declined {
+	decision := f.decideLocked(reads, certainRows, maxWait)
+	if decision.Declined {
 		h.metrics.DeclinedLoads++
 	} else {
 		h.metrics.AdmittedLoads++
 	}
-	f.expectLoadLocked(admission.Blocks, admission.Forecast)
-	return admission, nil
+	f.expectLoadLocked(decision.Blocks, decision.Forecast)
+	return decision, nil
 }
 
 // decideLocked admits the planned rows, or only the first certainRows. It does not release the lock, so each
 // decision in a burst counts the ones before it.
-func (f *fetch) decideLocked(reads *readPlan, certainRows int, maxWait time.Duration) Admission {
+func (f *fetch) decideLocked(reads *readPlan, certainRows int, maxWait time.Duration) LoadDecision {
 	loads, now := &f.ns.tenant.loads, time.Now()
 	earlier, overtaken := loads.around(&f.req, now)
 	ahead := f.bytesAheadLocked(reads, earlier)
 	slowest, wait := f.longestWaitLocked(reads, ahead, f.plannedRows)
-	admission := Admission{Blocks: f.plannedRows, Forecast: wait}
+	decision := LoadDecision{Blocks: f.plannedRows, Forecast: wait}
 
 	// The certain rows are loaded either way, so compare only the rest.
 	if maxWait > 0 && certainRows < f.plannedRows {
 		_, certainWait := f.longestWaitLocked(reads, ahead, certainRows)
 		restShare := float64(f.plannedRows-certainRows) / float64(f.plannedRows)
 		limit := max(time.Duration(float64(maxWait)*restShare), min(maxWait, noisyWait))
-		admission.Declined = wait-certainWait > limit || f.wouldStarveLocked(reads, ahead, overtaken)
+		decision.Declined = wait-certainWait > limit || f.wouldStarveLocked(reads, ahead, overtaken)
 	}
 
-	if admission.Declined {
-		admission.Blocks = certainRows
+	if decision.Declined {
+		decision.Blocks = certainRows
 		rows := reads.rows[slowest]
 		f.remeasureLocked(slowest, rows, reads.bytes[slowest]/int64(len(rows)))
 	}
-	loads.admit(&f.req, f.sampleChain(reads, admission.Blocks), reads.ownBytes(admission.Blocks), now)
-	return admission
+	loads.admit(&f.req, f.sampleChain(reads, decision.Blocks), reads.ownBytes(decision.Blocks), now)
+	return decision
 }
 
 // wouldStarveLocked reports whether admitting the fetch's load could make one that it overtakes time out. Its own

@@ -8,7 +8,7 @@ import (
 )
 
 // This file tracks loads. A load is all the reads of one hit: its prefetch, and the fetches of every rank and
-// chunk. forecast.go decides whether it should start, lane.go serves it in order, and admission.go limits the RAM
+// chunk. forecast.go decides whether it should start, lane.go serves it in order, and ramqueue.go limits the RAM
 // that it holds while it waits. ADR 44 has the reasons.
 
 // Load identifies the reads of one hit. The zero value stands for a read that belongs to none.

@@ -94,7 +94,7 @@ func (cache *testCache) startLoads(first, last int, firstDue time.Duration) *syn
 // hitsRead returns how much the disk has delivered, in hits.
 func (cache *testCache) hitsRead() float64 { return float64(cache.Metrics().LoadedBytes) / hitBytes }
 
-func (cache *testCache) admit(prompt int, load tier.Load, maxWait time.Duration) tier.Admission {
+func (cache *testCache) admit(prompt int, load tier.Load, maxWait time.Duration) tier.LoadDecision {
 	cache.t.Helper()
 	if cache.write.Engine == 0 {
 		cache.write.Engine = cache.AddEngine()

@@ -13,17 +13,17 @@ func (a *Attachment) AdmitLoad(
 	ctx context.Context,
 	req tier.FetchRequest,
 	maxWait time.Duration,
-) (tier.Admission, error) {
+) (tier.LoadDecision, error) {
 	if err := a.mgr.CheckServing(); err != nil {
-		return tier.Admission{}, err
+		return tier.LoadDecision{}, err
 	}
 
 	layout, err := a.resolveLayout(req.Namespace)
 	if err != nil {
-		return tier.Admission{}, err
+		return tier.LoadDecision{}, err
 	}
 	if req.Parts, err = ResolveParts(layout, req.Parts); err != nil {
-		return tier.Admission{}, err
+		return tier.LoadDecision{}, err
 	}
 
 	req.NUMANodes = a.placement(req.Namespace, layout, req.Parts).NUMANodes

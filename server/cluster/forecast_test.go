@@ -49,7 +49,7 @@ func (node *testNode) mustLoad(req tier.FetchRequest) {
 	}
 }
 
-func (node *testNode) admit(req tier.FetchRequest, maxWait time.Duration) tier.Admission {
+func (node *testNode) admit(req tier.FetchRequest, maxWait time.Duration) tier.LoadDecision {
 	req.Engine = node.Tiers.AddEngine()
 	admission, err := node.Tiers.AdmitLoad(node.tc.T.Context(), req, maxWait)
 	if err != nil {

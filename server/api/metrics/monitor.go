@@ -18,7 +18,7 @@ import (
 	"github.com/kvtier/kvtier/server/api/rpc"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/auth/conngate"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/dialback"
 	"github.com/kvtier/kvtier/server/cluster/directory"
@@ -50,7 +50,7 @@ type Monitor struct {
 	Attachments *attach.Manager
 	RPC         *rpc.Server
 	HTTPRefused *atomic.Uint64
-	Gate        *admission.Gate
+	Gate        *conngate.Gate
 	Denials     *auth.Denials
 	Config      func() ConfigStatus
 	NotReady    func() string // why the node is not ready, or ""
@@ -85,7 +85,7 @@ type Snapshot struct {
 	DeniedAdmin uint64 // the subset of Denied that was administrative
 
 	Config    ConfigStatus
-	Anonymous admission.Metrics // connections that have not authenticated
+	Anonymous conngate.Metrics // connections that have not authenticated
 	RPC       rpc.Metrics
 	TLS       auth.CertStatus // zero without TLS
 	Hierarchy tier.Metrics

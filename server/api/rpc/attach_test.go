@@ -27,7 +27,7 @@ import (
 	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/auth/conngate"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
@@ -116,7 +116,7 @@ func newTestNode(t testing.TB) *testNode {
 		Logger:           slog.New(slog.DiscardHandler),
 		Accounts:         auth.NewAccounts(nil, 0),
 		Denials:          auth.NewDenials(slog.New(slog.DiscardHandler)),
-		Gate:             admission.NewGate(admission.Limits{Conns: 16, Timeout: time.Minute}),
+		Gate:             conngate.NewGate(conngate.Limits{Conns: 16, Timeout: time.Minute}),
 		MaxConnections:   64,
 		MaxAttachments:   64,
 		MaxCallsInFlight: 64,

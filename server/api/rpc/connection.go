@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/auth/conngate"
 )
 
 const (
@@ -37,12 +37,12 @@ var errRevoked = fmt.Errorf("the credentials of this call were revoked or change
 // whatever length a message declares. The connection therefore watches the HTTP/2 frame headers in
 // both directions; see grpcinternals.go.
 //
-// A connection is anonymous, and subject to the limits of package admission, until a caller
+// A connection is anonymous, and subject to the limits of package conngate, until a caller
 // authenticates on it. A call that fails authorization or exceeds a limit is refused: it stays in
 // calls until its error status has been written.
 type connection struct {
 	net.Conn    // carries plaintext; TLS, if any, is below it
-	socket      *admission.Conn
+	socket      *conngate.Conn
 	guard       *guard
 	creds       auth.Credentials // from the handshake
 	identityErr error            // set if the certificate's identity was rejected
@@ -69,7 +69,7 @@ type connection struct {
 // the handshake's credentials identify a tenant, the connection counts against that tenant at once.
 func newConnection(
 	g *guard,
-	socket *admission.Conn,
+	socket *conngate.Conn,
 	c net.Conn,
 	creds auth.Credentials,
 	identityErr error,

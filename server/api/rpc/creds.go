@@ -13,7 +13,7 @@ import (
 
 	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/auth/conngate"
 )
 
 // connInfo is the credentials.AuthInfo of an accepted connection.
@@ -47,7 +47,7 @@ func newServerCredentials(g *guard, cfg Config) *serverCredentials {
 
 // ServerHandshake identifies the peer once per connection.
 func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	socket := conn.(*admission.Conn) // see Server.Serve
+	socket := conn.(*conngate.Conn) // see Server.Serve
 	socket.NeverBlockWrites()
 
 	var creds auth.Credentials
@@ -55,7 +55,7 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 	info := connInfo{CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}}
 	switch _, local := socket.Conn.(*net.UnixConn); {
 	case local:
-		process, err := admission.PeerCredentials(socket.Conn)
+		process, err := conngate.PeerCredentials(socket.Conn)
 		if err != nil {
 			return nil, nil, fmt.Errorf("peer credentials: %w", err)
 		}
@@ -98,7 +98,7 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 // pings detect such a client later.
 func setUserTimeout(tcp net.Conn) {
 	millis := int(wire.ServerKeepalive().Timeout.Milliseconds())
-	_ = admission.Control(tcp, func(fd int) error {
+	_ = conngate.Control(tcp, func(fd int) error {
 		return unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, millis)
 	})
 }

@@ -255,14 +255,14 @@ func (p *pagesService) AdmitLoad(
 	}
 
 	// No fetch could wait for longer.
-	admission, err := callFrom(ctx).attachment.AdmitLoad(ctx, req, min(maxWait, maxFetchTimeout))
+	decision, err := callFrom(ctx).attachment.AdmitLoad(ctx, req, min(maxWait, maxFetchTimeout))
 	if err != nil {
 		return nil, err
 	}
 	return &kvtierv1.AdmitLoadResponse{
-		Declined:       admission.Declined,
-		AdmittedBlocks: uint32(admission.Blocks),
-		Forecast:       durationpb.New(admission.Forecast),
+		Declined:       decision.Declined,
+		AdmittedBlocks: uint32(decision.Blocks),
+		Forecast:       durationpb.New(decision.Forecast),
 	}, nil
 }
 

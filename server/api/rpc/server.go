@@ -18,7 +18,7 @@ import (
 	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/auth/conngate"
 	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/tracerecord"
@@ -63,7 +63,7 @@ type Config struct {
 
 	Accounts          *auth.Accounts
 	Denials           *auth.Denials
-	Gate              *admission.Gate    // holds connections until they authenticate
+	Gate              *conngate.Gate     // holds connections until they authenticate
 	Certs             *auth.CertReloader // nil serves TCP without TLS
 	AdminAddr         net.Addr           // if set, the only Unix socket on which a UID grants rights
 	RequireClientCert bool
@@ -98,7 +98,7 @@ type Server struct {
 	health *health.Server
 	pages  *pagesService
 	guard  *guard
-	gate   *admission.Gate
+	gate   *conngate.Gate
 	creds  *serverCredentials
 }
 

@@ -7,12 +7,12 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
-	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/auth/conngate"
 )
 
 // streamLimits bounds incoming gossip streams. memberlist would accept any number of them and buffer
 // 20 MB of each before it checks their key. A 64-node cluster exchanges about 16 KiB.
-var streamLimits = admission.Limits{Conns: 16, Timeout: streamTimeout, HandshakeBytes: 192 << 10}
+var streamLimits = conngate.Limits{Conns: 16, Timeout: streamTimeout, HandshakeBytes: 192 << 10}
 
 // maxBindAttempts limits the retries for port 0, where the TCP port that the kernel picks may
 // already be in use for UDP.
@@ -51,7 +51,7 @@ func listen(conf *memberlist.Config) (_ *gatedTransport, err error) {
 
 // admitLoop applies streamLimits to each incoming stream and passes it on to memberlist.
 func (t *gatedTransport) admitLoop() {
-	gate := admission.NewGate(streamLimits)
+	gate := conngate.NewGate(streamLimits)
 	for {
 		select {
 		case <-t.stop:

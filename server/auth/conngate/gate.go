@@ -1,11 +1,11 @@
-// Package admission bounds what connections can consume before they have authenticated.
+// Package conngate bounds what connections can consume before they have authenticated.
 //
 // A [Gate] holds a fixed number of anonymous (unauthenticated) connections, each for a limited
 // time. When it is full, a new connection evicts the oldest connection of the source (IP address or
 // local user) that has the most connections in the gate. So idle connections cannot block new
 // clients, and a flood mostly evicts its own connections. A connection leaves the gate when its
 // protocol has authenticated it; from then on it counts against its tenant instead.
-package admission
+package conngate
 
 import (
 	"errors"

@@ -14,8 +14,8 @@ import (
 const (
 	// nextChunkTimeout is how long the blocks after a chunk are kept for a caller that may never return.
 	nextChunkTimeout = 10 * time.Second
-	// admissionPollInterval bounds the wait for pins that end without a notification.
-	admissionPollInterval = 50 * time.Millisecond
+	// ramPollInterval bounds the wait for pins that end without a notification.
+	ramPollInterval = 50 * time.Millisecond
 
 	// maxLeaseWait is how long a load waits for room that running fetches do not hold. It is then held by
 	// leases, which can last for hours.
@@ -31,16 +31,16 @@ const (
 	prefetchedChunks = 8
 )
 
-// loadQueue admits one tenant's fetches into RAM in order of arrival, except that a load goes before those that are
+// ramQueue gives RAM to one tenant's fetches in order of arrival, except that a load goes before those that are
 // due later. Guarded by the indexLock.
-type loadQueue struct {
-	waiting       []*fetch
-	running       map[*fetch]int64 // the bytes that each will have pinned when it ends
-	admittedBytes int64            // their sum
+type ramQueue struct {
+	waiting      []*fetch
+	running      map[*fetch]int64 // the bytes that each will have pinned when it ends
+	runningBytes int64            // their sum
 }
 
 // add puts a fetch in its place among the waiting ones.
-func (q *loadQueue) add(f *fetch) {
+func (q *ramQueue) add(f *fetch) {
 	place := slices.IndexFunc(q.waiting, f.isDueBefore)
 	if place < 0 {
 		place = len(q.waiting)
@@ -48,18 +48,18 @@ func (q *loadQueue) add(f *fetch) {
 	q.waiting = slices.Insert(q.waiting, place, f)
 }
 
-// start admits a waiting fetch. The caller must call finish.
-func (q *loadQueue) start(f *fetch, bytes int64) {
+// start lets a waiting fetch run. The caller must call finish.
+func (q *ramQueue) start(f *fetch, bytes int64) {
 	if q.running == nil {
 		q.running = map[*fetch]int64{}
 	}
 	q.waiting = slices.DeleteFunc(q.waiting, func(other *fetch) bool { return other == f })
 	q.running[f] = bytes
-	q.admittedBytes += bytes
+	q.runningBytes += bytes
 }
 
-func (q *loadQueue) finish(f *fetch) {
-	q.admittedBytes -= q.running[f]
+func (q *ramQueue) finish(f *fetch) {
+	q.runningBytes -= q.running[f]
 	delete(q.running, f)
 }
 
@@ -124,7 +124,7 @@ func (f *fetch) queuedChunkBytesLocked() int64 {
 	share := ram.shares[f.ns.tenant.num]
 
 	var earlier int64
-	others := ram.admittedBytesAround(share)
+	others := ram.runningBytesAround(share)
 	for other, bytes := range share.loads.running {
 		if other.req.Load.ID == f.req.Load.ID { // another rank, whose pages are part of the chunk
 			others -= bytes
@@ -149,11 +149,11 @@ func (f *fetch) prefetchedChunkBytesLocked() int64 {
 	return max(promptBytes/prefetchedChunks, minBytes)
 }
 
-// admittedBytesAround returns the bytes of the running fetches that use the same space as a tenant's.
-func (l *level) admittedBytesAround(share *tenantShare) (bytes int64) {
+// runningBytesAround returns the bytes of the running fetches that use the same space as a tenant's.
+func (l *level) runningBytesAround(share *tenantShare) (bytes int64) {
 	for _, other := range l.shares {
 		if share.competesWith(other) {
-			bytes += other.loads.admittedBytes
+			bytes += other.loads.runningBytes
 		}
 	}
 	return bytes
@@ -207,12 +207,12 @@ func (f *fetch) abandonRestLocked() {
 	}
 }
 
-// admitLocked waits until the planned pages fit in RAM beside those that others have pinned, and
+// waitForRAMLocked waits until the planned pages fit in RAM beside those that others have pinned, and
 // returns the function to call when the load has ended. It holds no pins while it waits. Near ctx's
 // deadline it gives up waiting, and the load gets what room there is.
 //
 // A fetch without a deadline does not wait, because leases can last for hours.
-func (f *fetch) admitLocked(ctx context.Context) (done func()) {
+func (f *fetch) waitForRAMLocked(ctx context.Context) (done func()) {
 	h, ram := f.h, f.h.catalog.ram
 	deadline, hasDeadline := ctx.Deadline()
 	if !hasDeadline || f.req.Migration || f.target != ram {
@@ -237,17 +237,17 @@ func (f *fetch) admitLocked(ctx context.Context) (done func()) {
 
 		// Wake-ups are frequent, so judge them by the totals of the last pass. Those are out of date once
 		// another load has begun or ended, since it may share blocks with this one.
-		admitted, nextPass := queue.admittedBytes, time.Now().Add(f.passInterval())
+		running, nextPass := queue.runningBytes, time.Now().Add(f.passInterval())
 		isPassDue := func() bool {
-			isOutdated := queue.admittedBytes != admitted || !time.Now().Before(nextPass)
+			isOutdated := queue.runningBytes != running || !time.Now().Before(nextPass)
 			return queue.waiting[0] == f && (isOutdated || f.hasRoomLocked(bytes+released, pinned-released))
 		}
 		for first := true; mayWait() && (first || !isPassDue()); first = false {
 			f.keepExpectingLocked(0)
-			othersHoldLittle := ram.admittedBytesAround(share) < share.limit/policy.ChunkDivisor
+			othersHoldLittle := ram.runningBytesAround(share) < share.limit/policy.ChunkDivisor
 			waitsForLeases := len(queue.running) == 0 && othersHoldLittle
 			start := time.Now()
-			h.mu.wait(ctx, h.catalog.loadEnded.next(), min(time.Until(giveUp), admissionPollInterval))
+			h.mu.wait(ctx, h.catalog.loadEnded.next(), min(time.Until(giveUp), ramPollInterval))
 			if waitsForLeases {
 				leaseWait += time.Since(start)
 			}
@@ -311,8 +311,8 @@ func (f *fetch) hasRoomLocked(bytes, pinned int64) bool {
 	contended := f.h.metrics.PinnedSets > 0
 	for _, other := range ram.shares {
 		if share.competesWith(other) {
-			taken += other.pinned + other.loads.admittedBytes
-			contended = contended || other.loads.admittedBytes > 0
+			taken += other.pinned + other.loads.runningBytes
+			contended = contended || other.loads.runningBytes > 0
 		}
 	}
 	return !contended || taken+bytes <= capacity
