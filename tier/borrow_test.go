@@ -131,11 +131,11 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 			c.putPrefix(hashes)
 		}, "write"},
 		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, "write"},
-		"handover":       {read(tier.FetchRequest{Handover: true, SkipHitStats: true}), "handover"},
+		"migration":      {read(tier.FetchRequest{Purpose: tier.PurposeMigration}), "copy"},
 		"priority": {
 			func(c *testCache) { c.retain(hashes, paging.Retention{Priority: 1}, tier.RetainRaise) }, "priority",
 		},
-		"copy":  {read(tier.FetchRequest{Migration: true, Mode: tier.ModeSet}), "copy"},
+		"copy":  {read(tier.FetchRequest{Purpose: tier.PurposeRefetch, Mode: tier.ModeSet}), "copy"},
 		"drain": {func(c *testCache) { _ = c.Cluster().Keep(c.nsID, hashes) }, "copy"},
 		"flush": {func(c *testCache) { _, _ = c.Cluster().RequestFlush(c.nsID, hashes) }, "disk"},
 	} {

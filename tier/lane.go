@@ -19,8 +19,8 @@ import (
 
 // Flow priorities. Prefetches use 0 to MaxPriority.
 const (
-	migrationPriority = MaxPriority + 1 // also reads for peers, unless an engine is waiting
-	demandPriority    = MaxPriority + 2 // a caller is waiting
+	copyPriority   = MaxPriority + 1 // also reads for peers, unless an engine is waiting
+	demandPriority = MaxPriority + 2 // a caller is waiting
 )
 
 // flow is the transfers of one fetch, prefetch or peer read. A tenant's flows take turns on each

@@ -226,7 +226,7 @@ func (n *scriptedNode) execute(c *scriptCommand) {
 			LowValue:     c.HasArg("low"),
 		}, tier.RetainReplace)
 	case "handover":
-		read.Migration, read.Handover = true, true
+		read.Purpose = tier.PurposeMigration
 		n.fetch(t.Context(), read).Release()
 	case "mark":
 		n.mark(blocks)

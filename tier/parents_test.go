@@ -265,7 +265,7 @@ func TestParentsSurviveATransfer(t *testing.T) {
 		prompt := promptHashes(1, 12)
 		peer.putPrefix(prompt)
 		for batch := range slices.Chunk(rand.New(rand.NewPCG(1, 1)).Perm(len(prompt)), 3) {
-			req := tier.FetchRequest{Mode: tier.ModeSet, Migration: true}
+			req := tier.FetchRequest{Mode: tier.ModeSet, Purpose: tier.PurposeRefetch}
 			for _, i := range batch {
 				req.Hashes = append(req.Hashes, prompt[i])
 				req.Positions = append(req.Positions, uint32(i))

@@ -72,7 +72,7 @@ func (h *Hierarchy) openReader(id paging.NamespaceID, blocks []paging.BlockParts
 	reader := &PeerReader{
 		h:    h,
 		ns:   ns,
-		flow: flow{priority: migrationPriority, tenant: ns.tenant},
+		flow: flow{priority: copyPriority, tenant: ns.tenant},
 		rows: make([]peerRow, len(blocks)),
 	}
 	ns.lastUsed = nowSeconds()

@@ -124,7 +124,7 @@ func TestHandoverIsNotGivenUp(t *testing.T) {
 		withFullDisk(t, func(t *testing.T, cache *testCache) {
 			prompt := promptHashes(4, 8)
 			handOver := func() {
-				cache.fetch(t.Context(), tier.FetchRequest{Hashes: prompt, Migration: true, Handover: true}).Release()
+				cache.fetch(t.Context(), tier.FetchRequest{Hashes: prompt, Purpose: tier.PurposeMigration}).Release()
 			}
 			if !duringOffer {
 				handOver()

@@ -215,7 +215,7 @@ func (f *fetch) abandonRestLocked() {
 func (f *fetch) waitForRAMLocked(ctx context.Context) (done func()) {
 	h, ram := f.h, f.h.catalog.ram
 	deadline, hasDeadline := ctx.Deadline()
-	if !hasDeadline || f.req.Migration || f.target != ram {
+	if !hasDeadline || !f.rules().waitsForRAM || f.target != ram {
 		return func() {}
 	}
 

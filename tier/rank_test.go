@@ -175,7 +175,7 @@ func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string, maxAge
 		start, id := time.Now(), paging.BlockID{Namespace: cache.nsID, Hash: block[0]}
 		cache.put(block, 0, allParts, tier.CommitOptions{Durable: name == "disk", Retention: &retention})
 		if name == "hbm" {
-			promote := tier.FetchRequest{Hashes: block, Target: paging.TierHBM, Migration: true}
+			promote := tier.FetchRequest{Hashes: block, Target: paging.TierHBM, Purpose: tier.PurposeRefetch}
 			cache.fetch(t.Context(), promote).Release()
 		}
 		synctest.Wait()

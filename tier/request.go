@@ -28,6 +28,7 @@ type FetchRequest struct {
 	FirstBlock   int                // chain position of Hashes[0]; earlier blocks are assumed present
 	Parts        paging.PartSet     // empty means all parts
 	Mode         Mode
+	Purpose      Purpose
 	Target       paging.Tier // RAM (the default) or HBM
 	Device       int         // for HBM: index into Config.Devices
 	ResidentOnly bool        // return only pages already in the target tier
@@ -43,12 +44,7 @@ type FetchRequest struct {
 	Positions []uint32
 	// Parents gives each block's parent, or a zero hash. If nil, it is the block of the previous row.
 	Parents []paging.BlockHash
-	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
-	// It has a lower priority than engines' loads.
-	Migration bool
-	// Handover protects the blocks for an engine that is about to read them; see holds.go.
-	Handover bool
-	// Spilled describes each block of a Migration that a peer is spilling to this node.
+	// Spilled describes each block if the Purpose is PurposeSpill, and must be nil otherwise.
 	Spilled []OfferedBlock
 	// Chunked says that the caller will release the result and then ask for the rest of the prefix.
 	// The fetch loads only a fraction of RAM at a time, and reports misses only if it may load

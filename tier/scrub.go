@@ -120,7 +120,7 @@ func (h *Hierarchy) verifyLocked(ctx context.Context, v *verifier, l *level, b *
 	// Pages on a disk or device are read into a private buffer, so that the check does not fill the
 	// cache. The read itself verifies the checksum.
 	ref := l.ref(b, page.Part)
-	f := &flow{priority: migrationPriority, keepCorrupt: !v.repair}
+	f := &flow{priority: copyPriority, keepCorrupt: !v.repair}
 	err := h.scheduler.checkLocked(ctx, f, l, b, page.Part)
 	if err == nil {
 		return

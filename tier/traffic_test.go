@@ -99,7 +99,7 @@ func TestEachTokenCountsOnce(t *testing.T) {
 				e.t.Errorf("RAM has %d hits, want none", got)
 			}
 		}, 0, 6},
-		{"migration", func(e engineCalls) { e.read(10, tier.FetchRequest{Migration: true}) }, 0, 0},
+		{"migration", func(e engineCalls) { e.read(10, tier.FetchRequest{Purpose: tier.PurposeMigration}) }, 0, 0},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
