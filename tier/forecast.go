@@ -81,6 +81,7 @@ func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait tim
 func (f *fetch) decideLocked(reads *readPlan, certainRows int, maxWait time.Duration) LoadDecision {
 	loads, now := &f.ns.tenant.loads, time.Now()
 	earlier, overtaken := loads.around(&f.req, now)
+	f.markSharedSpans(reads, earlier)
 	ahead := f.bytesAheadLocked(reads, earlier)
 	slowest, wait := f.longestWaitLocked(reads, ahead, f.plannedRows)
 	decision := LoadDecision{Blocks: f.plannedRows, Forecast: wait}
@@ -146,6 +147,7 @@ func (h *Hierarchy) ForecastPeerLoad(
 	f.plannedRows = len(hashes)
 	reads := f.planReadsLocked(ctx)
 	earlier, _ := f.ns.tenant.loads.around(&f.req, time.Now())
+	f.markSharedSpans(reads, earlier)
 	_, wait := f.longestWaitLocked(reads, f.bytesAheadLocked(reads, earlier), f.plannedRows)
 	f.expectLoadLocked(f.plannedRows, wait)
 	return wait, nil
@@ -182,7 +184,8 @@ func (p *readPlan) add(row int, from readSource, bytes int64) {
 	}
 }
 
-// ownBytes returns what the first rows add to the queue of each source that they need, in whole spans.
+// ownBytes returns what the first rows add to the queue of each source that they need, in whole spans. Spans that
+// markSharedSpans has marked add nothing.
 func (p *readPlan) ownBytes(rows int) bytesBySource {
 	own := bytesBySource{}
 	if rows <= p.firstRow {
@@ -226,7 +229,7 @@ func (f *fetch) planReadsLocked(ctx context.Context) *readPlan {
 				d := c.disks.diskOf(c.disk.ref(b, part))
 				plan.add(i, readSource{disk: f.h.scheduler.disks[d.num]}, bytes)
 			case f.storeParts != nil && f.storeParts[i].Has(part):
-				plan.add(i, objectStore, bytes)
+				plan.add(i, readSource{isObjectStore: true}, bytes)
 			case f.peerParts != nil:
 				remoteBytes += bytes
 			}
@@ -285,8 +288,16 @@ func (f *fetch) sampleChain(reads *readPlan, rows int) chainSample {
 	return sample
 }
 
-// markShared marks the spans of reads that another load covers. A page is read once, however many engines want it.
-func (f *fetch) markShared(reads *readPlan, other *chainSample) {
+// markSharedSpans marks the spans of reads that the earlier loads cover, which ownBytes then leaves out. A page is
+// read once, however many engines want it.
+func (f *fetch) markSharedSpans(reads *readPlan, earlier []*admittedLoad) {
+	for _, load := range earlier {
+		f.markSpansSharedWith(reads, &load.chain)
+	}
+}
+
+// markSpansSharedWith marks the spans of reads that one other load covers.
+func (f *fetch) markSpansSharedWith(reads *readPlan, other *chainSample) {
 	if other.namespace != f.req.Namespace {
 		return
 	}
@@ -311,12 +322,11 @@ func (f *fetch) markShared(reads *readPlan, other *chainSample) {
 }
 
 // bytesAheadLocked returns what the sources will read for the tenant before the fetch's load is complete, apart from
-// that load's own bytes. It marks the spans of reads that are among them.
+// that load's own bytes.
 func (f *fetch) bytesAheadLocked(reads *readPlan, earlier []*admittedLoad) bytesBySource {
 	ahead := bytesBySource{}
 	for _, load := range earlier {
 		ahead.add(load.unread)
-		f.markShared(reads, &load.chain)
 	}
 
 	// A fetch without a load, such as that of a direct client, takes turns with each rank.
@@ -349,7 +359,7 @@ func (f *fetch) longestWaitLocked(
 // waitLocked returns how long one of the load's sources needs to deliver bytes to the tenant.
 func (f *fetch) waitLocked(reads *readPlan, from readSource, bytes int64) time.Duration {
 	var wait time.Duration
-	if from == objectStore {
+	if from.isObjectStore {
 		latency, transfer := f.h.cfg.Store.Estimate(len(reads.rows[from]), bytes)
 		wait = latency + transfer
 	} else if rate := f.ns.tenant.loads.estimateRate(from, time.Now()); rate > 0 {

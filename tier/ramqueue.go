@@ -212,7 +212,7 @@ func (f *fetch) abandonRestLocked() {
 // deadline it gives up waiting, and the load gets what room there is.
 //
 // A fetch without a deadline does not wait, because leases can last for hours.
-func (f *fetch) waitForRAMLocked(ctx context.Context) (done func()) {
+func (f *fetch) waitForRAMLocked(ctx context.Context) (release func()) {
 	h, ram := f.h, f.h.catalog.ram
 	deadline, hasDeadline := ctx.Deadline()
 	if !hasDeadline || !f.rules().waitsForRAM || f.target != ram {

@@ -9,14 +9,13 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// readSource is a disk, a peer or the object store. Each has its own queue and its own speed.
+// readSource is a disk, a peer or the object store. Each has its own queue and its own speed. Exactly one
+// field is set.
 type readSource struct {
-	disk *lane
-	peer PeerID
+	disk          *lane
+	peer          PeerID
+	isObjectStore bool
 }
-
-// objectStore is the source that is neither a disk nor a peer.
-var objectStore = readSource{}
 
 // bytesBySource holds amounts of page data.
 type bytesBySource map[readSource]int64
@@ -128,7 +127,7 @@ func (r *readRate) bytesPerSecond(now time.Time) float64 {
 // its rate before that expires.
 func (f *fetch) remeasureLocked(from readSource, rows []int32, bytesPerRow int64) {
 	h, now := f.h, time.Now()
-	if from == objectStore {
+	if from.isObjectStore {
 		h.cfg.Store.Probe()
 		return
 	}

@@ -395,7 +395,7 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 		start := time.Now()
 		arrivals := arrivalBuffer{mu: s.mu, finishLocked: func(a arrival) {
 			if t := batch.transfers[a.index]; a.err == nil {
-				from := readSource{peer: pages[a.index].From}
+				from := readSource{peer: pages[a.index].From, isObjectStore: pages[a.index].FromStore}
 				read := completedRead{queued: start, end: a.at, bytes: t.bytes, requestedBytes: batch.bytes}
 				f.recordRead(from, read)
 				t.countAsRead(from)
