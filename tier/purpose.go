@@ -32,7 +32,7 @@ type purposeRules struct {
 	adopts bool
 	// holds protects the blocks like those of a handover, until the session's next request reads them (holds.go).
 	holds bool
-	// keepsPeerState gives each new block the age and the priority that it had on the peer, and lets its RAM copy
+	// keepsPeerState gives each new block the age and the hit count that it had on the peer, and lets its RAM copy
 	// go as soon as a disk has it.
 	keepsPeerState bool
 

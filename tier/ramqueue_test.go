@@ -104,7 +104,7 @@ func TestWaitingLoadFindsEvictedBlocksOnPeers(t *testing.T) {
 }
 
 // A prompt of five times RAM arrives whole, in chunks, and counts no miss.
-func TestChunkedFetch(t *testing.T) {
+func TestPromptLargerThanRAMArrivesInChunks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cache, chains := openWithPromptsOnDisk(t, 1, 320)
 		hashes := chains[0]
