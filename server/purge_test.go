@@ -19,9 +19,9 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/formation"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -442,7 +442,7 @@ func TestPurgeSurvivesARestoreOrRecovery(t *testing.T) {
 				absent = startNode(t, newClusterConfig(t, absent.Config))
 				must(absent.adminClient(t).RestoreSnapshot(t.Context(), &saved))
 			} else {
-				must(server.RecoverCluster(server.RecoverOptions{Dir: absent.Config.Dir, Requester: "test"}))
+				must(formation.RecoverCluster(formation.RecoverOptions{Dir: absent.Config.Dir, Requester: "test"}))
 				absent = startNode(t, absent.Config)
 			}
 			founder = startNode(t, rejoinConfig(t, founder.Config, absent.PeerAddr()))

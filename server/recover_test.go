@@ -11,9 +11,9 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/formation"
 )
 
 // threeNodeCluster is a cluster of three Raft voters, each of which has its own blocks on disk.
@@ -130,13 +130,13 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 	}
 
 	// Recovery needs a stopped node, and keeps a backup of the old replica.
-	options := server.RecoverOptions{Dir: cluster.nodes[0].Config.Dir, Requester: "test"}
-	if _, err := server.RecoverCluster(options); !errors.Is(err, paging.ErrUnavailable) {
+	options := formation.RecoverOptions{Dir: cluster.nodes[0].Config.Dir, Requester: "test"}
+	if _, err := formation.RecoverCluster(options); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("recovery of a running node: got %v, want ErrUnavailable", err)
 	}
 
 	cluster.stop(t, 0)
-	r, err := server.RecoverCluster(options)
+	r, err := formation.RecoverCluster(options)
 	if err != nil || r.Sessions != 1 || r.NewCluster == r.OldCluster {
 		t.Fatalf("RecoverCluster = %+v, %v; want 1 session and a new cluster ID", r, err)
 	}
@@ -284,7 +284,7 @@ func TestLostReplicaDoesNotBootstrap(t *testing.T) {
 
 // recoverCluster recovers a cluster from a stopped node, and returns the ID of the old one.
 func (n storeNode) recoverCluster() string {
-	return must(server.RecoverCluster(server.RecoverOptions{Dir: n.Config.Dir})).OldCluster
+	return must(formation.RecoverCluster(formation.RecoverOptions{Dir: n.Config.Dir})).OldCluster
 }
 
 func testStoreFollowsARecovery(t *testing.T, s *testStore) {

@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvtier/kvtier/cmd/internal/cli"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/formation"
 )
 
 // newCluster returns the "cluster" command, which groups init, finalize and recover.
@@ -52,7 +52,7 @@ The data directory comes from --dir, KVTIER_DIR or the configuration file, as fo
 
 	loadConfig := cli.ConfigFlags(cmd)
 	hideSettingsExcept(cmd, "config", "dir")
-	var options server.RecoverOptions
+	var options formation.RecoverOptions
 	cmd.Flags().BoolVar(&options.DryRun, "dry-run", false,
 		"verify the log and show what would be kept, but change nothing")
 	cmd.Flags().StringVar(&options.BackupDir, "backup-dir", "",
@@ -70,7 +70,7 @@ The data directory comes from --dir, KVTIER_DIR or the configuration file, as fo
 		}
 
 		options.Requester = localUser()
-		result, err := server.RecoverCluster(options)
+		result, err := formation.RecoverCluster(options)
 		if err != nil {
 			return err
 		}
@@ -111,7 +111,7 @@ type recoveryOutput struct {
 }
 
 // printRecovery prints what a recovery kept, or would keep, and the operator's next steps.
-func printRecovery(out *cli.Output, r *server.Recovery, dryRun bool) error {
+func printRecovery(out *cli.Output, r *formation.Recovery, dryRun bool) error {
 	output := recoveryOutput{
 		DryRun:       dryRun,
 		Node:         r.Node.String(),

@@ -12,8 +12,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/formation"
 )
 
 // This file has the scenarios in which servers, voters or the whole quorum are lost.
@@ -119,7 +119,7 @@ func (w *world) recoverFrom(chosen *machine, others ...*machine) {
 			m.process.terminate()
 		}
 	}
-	_, err := server.RecoverCluster(server.RecoverOptions{Dir: chosen.dataDir()})
+	_, err := formation.RecoverCluster(formation.RecoverOptions{Dir: chosen.dataDir()})
 	w.expect(err)
 	chosen.start()
 	for _, m := range others {

@@ -1,4 +1,4 @@
-package server
+package formation
 
 import (
 	"context"
@@ -29,17 +29,18 @@ const (
 	joinRetryPerNode = 20 * time.Millisecond
 )
 
-var errFounderNeverVotes = fmt.Errorf("a node with never-vote cannot create a cluster, because it would be "+
+// ErrFounderNeverVotes refuses to create a cluster on a node that has the setting never-vote.
+var ErrFounderNeverVotes = fmt.Errorf("a node with never-vote cannot create a cluster, because it would be "+
 	"the first voter; create the cluster on another node: %w", paging.ErrInvalid)
 
-// formation handles cluster formation for a node that has never been in a cluster.
+// Formation handles cluster formation for a node that has never been in a cluster.
 //
 // The node serves its local cache in the meantime, and periodically runs a survey: it queries all
 // of its join addresses to learn which cluster, if any, each node there belongs to. As soon as a
 // survey finds a cluster, the node joins it. If there is none, an operator runs "kvtier cluster
 // init", and package discovery elects one node, the founder, to create it.
-type formation struct {
-	joiner *joiner
+type Formation struct {
+	joiner *Joiner
 	ref    *cluster.Ref // holds the cluster node once this node has joined
 	finder *discovery.Finder
 	port   *peer.Mux // the peer port, on which other nodes contact this one
@@ -58,26 +59,26 @@ type formation struct {
 	lastWarning time.Time // when a failed attempt was last logged; guarded by lock
 }
 
-// openFormation opens the peer port, on which the node answers other nodes that look for a cluster.
-func openFormation(
-	j *joiner,
+// Open opens the peer port, on which the node answers other nodes that look for a cluster.
+func Open(
+	j *Joiner,
 	ref *cluster.Ref,
 	checks *dialback.Checker,
 	startMember func(context.Context, *peer.Mux) error,
-) (*formation, error) {
+) (*Formation, error) {
 	// The finder and the port need each other: the port answers probes through the finder's
 	// Reserve, and the finder probes other nodes through the port.
-	finder := &discovery.Finder{Join: j.cfg.Seeds(), Resolver: j.resolver()}
+	finder := &discovery.Finder{Join: j.Config.Seeds(), Resolver: j.Resolver()}
 	port, err := peer.OpenMux(peer.MuxConfig{
-		ID:       j.identity.Node,
-		Listen:   j.cfg.PeerListen,
-		Links:    j.links,
-		Network:  j.network,
-		TLS:      j.tls,
-		Insecure: j.cfg.AllowsInsecure(config.PeerListener),
+		ID:       j.Identity.Node,
+		Listen:   j.Config.PeerListen,
+		Links:    j.Links,
+		Network:  j.Network,
+		TLS:      j.TLS,
+		Insecure: j.Config.AllowsInsecure(config.PeerListener),
 		Reserve:  finder.Reserve,
-		Versions: j.gate.Range,
-		Logger:   j.log,
+		Versions: j.Gate.Range,
+		Logger:   j.Log,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("cluster: %w", err)
@@ -85,13 +86,13 @@ func openFormation(
 
 	finder.Probe = port.Discover
 	checks.Use(&dialback.Local{
-		Name: j.cfg.NodeName(), Port: port, Peers: finder.Join, Resolver: finder.Resolver,
+		Name: j.Config.NodeName(), Port: port, Peers: finder.Join, Resolver: finder.Resolver,
 		PeerAddress: func(ctx context.Context, remote string) string {
-			addresses, _ := j.cfg.ResolveAddresses(ctx, nil, remote) // an unusable choice fails the check
+			addresses, _ := j.Config.ResolveAddresses(ctx, nil, remote) // an unusable choice fails the check
 			return cluster.Advertised(addresses.Peer, port.Addr())
 		},
 	})
-	return &formation{
+	return &Formation{
 		joiner:      j,
 		ref:         ref,
 		finder:      finder,
@@ -103,10 +104,10 @@ func openFormation(
 	}, nil
 }
 
-// tryJoinAtStartup makes one attempt to join before the node starts serving. If the cluster already
+// TryJoinAtStartup makes one attempt to join before the node starts serving. If the cluster already
 // exists, the node is therefore a member when its first request arrives.
-func (f *formation) tryJoinAtStartup(ctx context.Context) error {
-	surveyCtx, cancel := context.WithTimeout(ctx, max(firstSurveyTimeout, f.joiner.cfg.PeerTimeout))
+func (f *Formation) TryJoinAtStartup(ctx context.Context) error {
+	surveyCtx, cancel := context.WithTimeout(ctx, max(firstSurveyTimeout, f.joiner.Config.PeerTimeout))
 	defer cancel()
 	f.tryJoin(ctx, f.finder.Survey(surveyCtx))
 
@@ -118,8 +119,8 @@ func (f *formation) tryJoinAtStartup(ctx context.Context) error {
 	}
 }
 
-// joinLoop retries until the node is in a cluster or ctx ends.
-func (f *formation) joinLoop(ctx context.Context) {
+// JoinLoop retries until the node is in a cluster or ctx ends.
+func (f *Formation) JoinLoop(ctx context.Context) {
 	for delay := joinRetryInterval; ; {
 		select {
 		case <-ctx.Done():
@@ -139,7 +140,7 @@ func (f *formation) joinLoop(ctx context.Context) {
 }
 
 // acquireLock takes the lock. It fails if ctx ends first or the node is stopping.
-func (f *formation) acquireLock(ctx context.Context) (release func(), err error) {
+func (f *Formation) acquireLock(ctx context.Context) (release func(), err error) {
 	select {
 	case f.lock <- struct{}{}:
 	case <-ctx.Done():
@@ -154,7 +155,7 @@ func (f *formation) acquireLock(ctx context.Context) (release func(), err error)
 }
 
 // tryJoin joins the cluster that a survey has found, or records why it cannot.
-func (f *formation) tryJoin(ctx context.Context, survey discovery.Survey) {
+func (f *Formation) tryJoin(ctx context.Context, survey discovery.Survey) {
 	release, err := f.acquireLock(ctx)
 	if err != nil {
 		return
@@ -168,14 +169,14 @@ func (f *formation) tryJoin(ctx context.Context, survey discovery.Survey) {
 		f.ref.SetWaiting(err.Error())
 		if time.Since(f.lastWarning) >= joinLogInterval {
 			f.lastWarning = time.Now()
-			f.joiner.log.Warn("cannot join a cluster yet; serving the local cache and retrying", "reason", err)
+			f.joiner.Log.Warn("cannot join a cluster yet; serving the local cache and retrying", "reason", err)
 		}
 	}
 }
 
 // joinLocked joins the cluster that the survey found. It fails if the survey found no cluster, or
 // more than one.
-func (f *formation) joinLocked(ctx context.Context, survey discovery.Survey) error {
+func (f *Formation) joinLocked(ctx context.Context, survey discovery.Survey) error {
 	seed, err := survey.Seed()
 	if err != nil {
 		return err
@@ -184,7 +185,7 @@ func (f *formation) joinLocked(ctx context.Context, survey discovery.Survey) err
 	// The seed is the member through which this node joins. Its gossip address was unknown at
 	// startup and may be on another network, so choose this node's advertised addresses again.
 	record := &datadir.ClusterRecord{Cluster: seed.Cluster, Peers: []string{seed.Address}}
-	addresses, err := f.joiner.cfg.ResolveAddresses(ctx, record, seed.Gossip)
+	addresses, err := f.joiner.Config.ResolveAddresses(ctx, record, seed.Gossip)
 	if err != nil {
 		return err
 	}
@@ -193,12 +194,12 @@ func (f *formation) joinLocked(ctx context.Context, survey discovery.Survey) err
 
 // startMemberLocked starts the node as a member of the cluster in record. A failure is fatal: it is
 // reported on f.failed and prevents further attempts.
-func (f *formation) startMemberLocked(
+func (f *Formation) startMemberLocked(
 	ctx context.Context,
 	record *datadir.ClusterRecord,
 	addresses config.Addresses,
 ) error {
-	f.joiner.record, f.joiner.addresses = record, addresses
+	f.joiner.Record, f.joiner.Addresses = record, addresses
 	err := f.startMember(context.WithoutCancel(ctx), f.port)
 	if err != nil {
 		f.stopped = true
@@ -207,8 +208,8 @@ func (f *formation) startMemberLocked(
 	return err
 }
 
-// initCluster creates the cluster unless it exists. See AdminService.InitCluster for its errors.
-func (f *formation) initCluster(
+// InitCluster creates the cluster unless it exists. See AdminService.InitCluster for its errors.
+func (f *Formation) InitCluster(
 	ctx context.Context,
 	req *kvtierv1.InitClusterRequest,
 ) (*kvtierv1.InitClusterResponse, error) {
@@ -231,8 +232,8 @@ func (f *formation) initCluster(
 		return &kvtierv1.InitClusterResponse{Cluster: f.ref.Node().ID()}, nil
 	}
 
-	if f.joiner.cfg.NeverVote {
-		return nil, errFounderNeverVotes
+	if f.joiner.Config.NeverVote {
+		return nil, ErrFounderNeverVotes
 	}
 
 	// The election identifies a founder by its address, so two that share one could both win.
@@ -246,7 +247,7 @@ func (f *formation) initCluster(
 	for _, n := range survey.Waiting {
 		waitingAddresses = append(waitingAddresses, n.Address)
 	}
-	addresses, err := f.joiner.cfg.ResolveAddresses(ctx, nil, waitingAddresses...)
+	addresses, err := f.joiner.Config.ResolveAddresses(ctx, nil, waitingAddresses...)
 	if err := errors.Join(err, ctx.Err()); err != nil {
 		return nil, err
 	}
@@ -268,9 +269,16 @@ func (f *formation) initCluster(
 	return &kvtierv1.InitClusterResponse{Cluster: record.Cluster, Created: true, Nodes: uint32(survey.Size())}, nil
 }
 
-// stop waits for a running attempt and prevents further ones. The port stays open.
-func (f *formation) stop() {
+// Stop waits for a running attempt and prevents further ones. The port stays open.
+func (f *Formation) Stop() {
 	f.lock <- struct{}{}
 	f.stopped = true
 	<-f.lock
 }
+
+// Port returns the peer port. The caller must close it after Stop, even if the node has joined a cluster.
+func (f *Formation) Port() *peer.Mux { return f.port }
+
+// Failed returns the channel that receives the error if the node cannot start as a member. That error is fatal to the
+// node.
+func (f *Formation) Failed() chan error { return f.failed }

@@ -1,4 +1,4 @@
-package server
+package formation
 
 import (
 	"context"
@@ -17,7 +17,7 @@ import (
 
 const recoveryCheckInterval = 5 * time.Second
 
-// missedRecovery finds out whether the cluster was recovered while this node was away. The node would otherwise report
+// MissedRecovery finds out whether the cluster was recovered while this node was away. The node would otherwise report
 // only a lost quorum, and its operator might recover a second cluster from it.
 //
 // The node does not rejoin by itself, because its replica may be the last copy of changes that the recovery has lost.
@@ -26,48 +26,49 @@ const recoveryCheckInterval = 5 * time.Second
 // The old cluster may have a leader again, if its only voter or most of its voters have returned. A recovery that was
 // run by mistake beside a healthy cluster looks alike, so the sizes decide: the old cluster yields unless it has more
 // running nodes. Only its own members decide that, so new nodes join the other once these have stopped serving.
-type missedRecovery struct {
-	found atomic.Pointer[successor]
+type MissedRecovery struct {
+	// Found is the recovered cluster, or nil. Only Run changes it.
+	Found atomic.Pointer[Successor]
 }
 
-// successor describes a cluster that was recovered from this node's.
-type successor struct {
-	nodes   int    // how many of them have responded
-	problem string // what has happened, and what the operator must do
+// Successor describes a cluster that was recovered from this node's.
+type Successor struct {
+	Nodes   int    // how many of them have responded
+	Problem string // what has happened, and what the operator must do
 }
 
-// problem returns what has happened and what the operator must do, or "".
-func (r *missedRecovery) problem() string {
-	if found := r.found.Load(); found != nil {
-		return found.problem
+// Problem returns what has happened and what the operator must do, or "".
+func (r *MissedRecovery) Problem() string {
+	if found := r.Found.Load(); found != nil {
+		return found.Problem
 	}
 	return ""
 }
 
-// check returns the problem as an error, or nil.
-func (r *missedRecovery) check() error {
-	if problem := r.problem(); problem != "" {
+// Check returns the problem as an error, or nil.
+func (r *MissedRecovery) Check() error {
+	if problem := r.Problem(); problem != "" {
 		return fmt.Errorf("%s: %w", problem, paging.ErrUnavailable)
 	}
 	return nil
 }
 
-// run tells other nodes whether this one's cluster works, and looks for a recovered cluster while that is in doubt,
+// Run tells other nodes whether this one's cluster works, and looks for a recovered cluster while that is in doubt,
 // until ctx ends.
-func (r *missedRecovery) run(ctx context.Context, j *joiner, node *cluster.Node) {
+func (r *MissedRecovery) Run(ctx context.Context, j *Joiner, node *cluster.Node) {
 	// A single check in doubt may only have met the node's start or an election.
 	wasInDoubt := false
 	for {
 		_, hasLeader := node.Directory().Leader()
 		running, members := countMembers(node)
-		prevailsOver := func(s *successor) bool { return hasLeader && running > s.nodes }
+		prevailsOver := func(s *Successor) bool { return hasLeader && running > s.Nodes }
 
 		// A search sees only a few nodes, so it could not show that a larger cluster is outnumbered.
 		mayBeOutnumbered := 2*running <= members && running <= maxConcurrentProbes
 		isInDoubt := !hasLeader || mayBeOutnumbered
 
 		// The recovered cluster may have grown since it was found, so count again before returning to service.
-		found := r.found.Load()
+		found := r.Found.Load()
 		mayResume := found != nil && prevailsOver(found)
 		mayHaveMissed := found == nil && isInDoubt && wasInDoubt
 		if mayResume || mayHaveMissed {
@@ -78,9 +79,9 @@ func (r *missedRecovery) run(ctx context.Context, j *joiner, node *cluster.Node)
 		}
 		wasInDoubt = isInDoubt
 
-		previous := r.found.Swap(found)
+		previous := r.Found.Swap(found)
 		if previous == nil && found != nil {
-			j.log.Error("this node belongs to a former cluster", "problem", found.problem)
+			j.Log.Error("this node belongs to a former cluster", "problem", found.Problem)
 		}
 		node.Mux().SetHasLeader(hasLeader && found == nil)
 
@@ -106,9 +107,9 @@ func countMembers(node *cluster.Node) (running, members int) {
 
 // findSuccessor asks a few of the known peers for their cluster. It returns nil if none has been recovered from this
 // node's, or if this node lacks a leader only because it is cut off from a cluster that works.
-func findSuccessor(ctx context.Context, j *joiner, hasLeader bool) *successor {
-	peers := j.probeAll(ctx, j.knownPeers())
-	showsOwnClusterWorks := func(peer probeResult) bool { return peer.Cluster == j.record.Cluster && peer.HasLeader }
+func findSuccessor(ctx context.Context, j *Joiner, hasLeader bool) *Successor {
+	peers := j.probeAll(ctx, j.KnownPeers())
+	showsOwnClusterWorks := func(peer probeResult) bool { return peer.Cluster == j.Record.Cluster && peer.HasLeader }
 	if !hasLeader && slices.ContainsFunc(peers, showsOwnClusterWorks) {
 		return nil
 	}
@@ -117,7 +118,7 @@ func findSuccessor(ctx context.Context, j *joiner, hasLeader bool) *successor {
 	var address string
 	nodes := map[ids.NodeID]bool{}
 	for _, peer := range peers {
-		if peer.err == nil && discovery.Supersedes(peer.Cluster, j.record.Cluster) {
+		if peer.err == nil && discovery.Supersedes(peer.Cluster, j.Record.Cluster) {
 			nodes[peer.Node] = true
 			address = peer.address
 		}
@@ -129,6 +130,6 @@ func findSuccessor(ctx context.Context, j *joiner, hasLeader bool) *successor {
 	problem := fmt.Sprintf("the cluster was recovered without this node, and continues at %s; do not recover it "+
 		"again: stop this node, remove %s and %s/ from %s, and start it, which keeps its pages; "+
 		"if the recovery was a mistake, stop that cluster instead, and restart this node",
-		address, datadir.ClusterFile, datadir.RaftDir, j.cfg.Dir)
-	return &successor{nodes: len(nodes), problem: problem}
+		address, datadir.ClusterFile, datadir.RaftDir, j.Config.Dir)
+	return &Successor{Nodes: len(nodes), Problem: problem}
 }
