@@ -186,9 +186,14 @@ var simulationPatches = []patch{
 	{"server/cluster/directory/config.go", "snapshotCheckInterval = 5 *", "snapshotCheckInterval ="},
 
 	// The report counts what Raft does with its snapshots.
-	{"server/cluster/directory/endmark.go", "// markedLog records", "var countEvent func(name string)\n$0"},
+	{"server/cluster/directory/fsm.go", "\ntype fsm struct", "\nvar countEvent func(name string)\n$0"},
 	{
-		file:        "server/cluster/directory/endmark.go",
+		file:        "server/cluster/directory/raftstore/endmark.go",
+		anchor:      "// markedLog records",
+		replacement: "var countEvent func(name string)\n$0",
+	},
+	{
+		file:        "server/cluster/directory/raftstore/endmark.go",
 		anchor:      "DeleteRange(low, high uint64) error {",
 		replacement: `$0 if high < l.end { countEvent("log compaction") }`,
 	},
@@ -204,7 +209,7 @@ var simulationPatches = []patch{
 	},
 	{
 		// Raft's log gets small files, like the caches. The simulation copies a file at each sync.
-		file:        "server/cluster/directory/stores.go",
+		file:        "server/cluster/directory/raftstore/stores.go",
 		anchor:      "wal.WithMetaStore(manifest),",
 		replacement: "$0 wal.WithSegmentSize(128<<10),",
 	},

@@ -32,6 +32,8 @@ var (
 	simulateSync func(fd int)
 	//go:linkname countDirectoryEvent github.com/kvtier/kvtier/server/cluster/directory.countEvent
 	countDirectoryEvent func(name string)
+	//go:linkname countStorageEvent github.com/kvtier/kvtier/server/cluster/directory/raftstore.countEvent
+	countStorageEvent func(name string)
 )
 
 const (
@@ -100,6 +102,7 @@ func simulate(t *testing.T, j job) {
 		}
 		simulateIO, simulateSync = w.beforeIO, w.synced.onSync
 		countDirectoryEvent = func(name string) { w.count(name, nil) }
+		countStorageEvent = countDirectoryEvent
 
 		go collectGarbage()
 		time.AfterFunc(maxRunDuration, func() { w.fail("hang", "the run has not ended after %v", maxRunDuration) })

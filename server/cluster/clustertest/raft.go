@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/cluster/directory"
+	"github.com/kvtier/kvtier/server/cluster/directory/raftstore"
 )
 
 // RaftStorage keeps a directory replica's log, term and latest snapshot in memory, across restarts.
@@ -41,8 +41,8 @@ func (m *RaftStorage) Hang(hang bool) {
 }
 
 // Open is a directory.Config.OpenStores function.
-func (m *RaftStorage) Open(string) (*directory.Stores, error) {
-	return &directory.Stores{Log: m, Stable: m, Snapshots: memorySnapshots{m}, Close: func() error { return nil }}, nil
+func (m *RaftStorage) Open(string) (*raftstore.Stores, error) {
+	return &raftstore.Stores{Log: m, Stable: m, Snapshots: memorySnapshots{m}, Close: func() error { return nil }}, nil
 }
 
 // lockToWrite acquires m.mu once writes are unblocked.

@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/directory/raftstore"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
 	"github.com/kvtier/kvtier/server/cluster/runs"
@@ -210,7 +211,7 @@ func TestOpenWaitsForALargeSnapshot(t *testing.T) {
 		tc.disk(id).delayNextSnapshot(5 * time.Second)
 		_, err := Open(t.Context(), Config{
 			ID: id, Peers: tc.nodes[id], OpenTimeout: time.Second,
-			OpenStores: func(string) (*Stores, error) { return tc.disk(id).open() },
+			OpenStores: func(string) (*raftstore.Stores, error) { return tc.disk(id).open() },
 		})
 		if !errors.Is(err, paging.ErrIO) {
 			t.Errorf("got %v, want ErrIO", err)

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/directory/raftstore"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/config"
@@ -44,7 +45,7 @@ type Config struct {
 	MaxClaims int64 // limit on claims (block locations); the default is config.DefaultMaxClaims
 
 	// OpenStores opens Raft's storage. The default keeps it in files under Dir.
-	OpenStores func(dir string) (*Stores, error)
+	OpenStores func(dir string) (*raftstore.Stores, error)
 	// Quarantine moves damaged storage aside and returns where it is kept. OpenStores must then
 	// return empty storage. The default is datadir.Quarantine.
 	Quarantine func(dir string) (kept string, err error)

@@ -3,15 +3,13 @@ package directory
 import (
 	"errors"
 	"io"
-	"io/fs"
-	"maps"
-	"slices"
 	"sync"
 	"syscall"
 	"time"
 
 	"github.com/hashicorp/raft"
-	"github.com/hashicorp/raft-wal/types"
+
+	"github.com/kvtier/kvtier/server/cluster/directory/raftstore"
 )
 
 // testDisk is an in-memory log store with injectable hangs and errors.
@@ -35,14 +33,14 @@ func newTestDisk() *testDisk {
 }
 
 // open returns the disk as Stores, or an injected error. Tests call it from Config.OpenStores.
-func (s *testDisk) open() (*Stores, error) {
+func (s *testDisk) open() (*raftstore.Stores, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.openFailures > 0 {
 		s.openFailures--
 		return nil, errors.New("open refused by the test")
 	}
-	return &Stores{Log: s, Stable: s, Snapshots: s.snapshots, Close: func() error { return nil }}, nil
+	return &raftstore.Stores{Log: s, Stable: s, Snapshots: s.snapshots, Close: func() error { return nil }}, nil
 }
 
 // injectWriteFault blocks while writes hang, then returns the injected write error, if any.
@@ -157,120 +155,3 @@ type unreadableSnapshots struct{ raft.SnapshotStore }
 func (unreadableSnapshots) Open(string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	return nil, nil, syscall.EIO
 }
-
-// fakePageCache simulates the Linux page cache. After a failed sync, the data stays readable but is
-// never written to disk.
-type fakePageCache struct {
-	mu           sync.Mutex
-	files        map[string]*cachedFile
-	syncFailures int // number of syncs to fail
-}
-
-// cachedFile is a file of a fakePageCache. Reads and writes use cache; Sync copies the dirty ranges
-// to disk.
-type cachedFile struct {
-	parent      *fakePageCache
-	cache, disk []byte
-	dirty       [][2]int // ranges that the next sync writes
-}
-
-// failSyncs makes the next n syncs fail.
-func (f *fakePageCache) failSyncs(n int) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.syncFailures = n
-}
-
-// hasPendingFailure reports whether an injected sync failure has not been triggered yet.
-func (f *fakePageCache) hasPendingFailure() bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.syncFailures > 0
-}
-
-// losePower discards unsynced data.
-func (f *fakePageCache) losePower() {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, file := range f.files {
-		file.cache = slices.Clone(file.disk)
-		file.dirty = nil
-	}
-}
-
-func (f *fakePageCache) ListDir(string) ([]string, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return slices.Sorted(maps.Keys(f.files)), nil
-}
-
-func (f *fakePageCache) Create(_, name string, _ uint64) (types.WritableFile, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.files[name] != nil {
-		return nil, fs.ErrExist
-	}
-	f.files[name] = &cachedFile{parent: f}
-	return f.files[name], nil
-}
-
-func (f *fakePageCache) Delete(_, name string) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	delete(f.files, name)
-	return nil
-}
-
-func (f *fakePageCache) OpenReader(dir, name string) (types.ReadableFile, error) {
-	return f.OpenWriter(dir, name)
-}
-
-func (f *fakePageCache) OpenWriter(_, name string) (types.WritableFile, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if file := f.files[name]; file != nil {
-		return file, nil
-	}
-	return nil, fs.ErrNotExist
-}
-
-func (f *cachedFile) ReadAt(b []byte, offset int64) (int, error) {
-	f.parent.mu.Lock()
-	defer f.parent.mu.Unlock()
-	n := copy(b, f.cache[min(int(offset), len(f.cache)):])
-	if n < len(b) {
-		return n, io.EOF
-	}
-	return n, nil
-}
-
-func (f *cachedFile) WriteAt(b []byte, offset int64) (int, error) {
-	f.parent.mu.Lock()
-	defer f.parent.mu.Unlock()
-	end := int(offset) + len(b)
-	if growth := end - len(f.cache); growth > 0 {
-		f.cache = append(f.cache, make([]byte, growth)...)
-		f.disk = append(f.disk, make([]byte, growth)...)
-	}
-	f.dirty = append(f.dirty, [2]int{int(offset), end})
-	return copy(f.cache[offset:], b), nil
-}
-
-func (f *cachedFile) Sync() error {
-	f.parent.mu.Lock()
-	defer f.parent.mu.Unlock()
-
-	dirty := f.dirty
-	f.dirty = nil
-	if f.parent.syncFailures > 0 {
-		f.parent.syncFailures--
-		return syscall.EIO
-	}
-
-	for _, r := range dirty {
-		copy(f.disk[r[0]:r[1]], f.cache[r[0]:])
-	}
-	return nil
-}
-
-func (f *cachedFile) Close() error { return nil }

@@ -12,7 +12,7 @@
 //   - StaleReason reports that the replica is cut off or behind (freshness.go).
 //   - A replica whose disk hangs or fails isolates itself and restarts Raft when the disk recovers
 //     (diskmonitor.go).
-//   - Stored data is verified (stores.go), and replicas compare digests of their state (digest.go).
+//   - Stored data is verified (package raftstore), and replicas compare digests of their state (digest.go).
 //     A replica that fails either check is replaced by a new one (rebuild.go).
 //   - Recover starts a new cluster from one replica after the quorum is lost.
 //
@@ -30,7 +30,7 @@
 //     library's internals. TestFollowerObeysTheLogRules, TestLateSnapshotKeepsAcknowledgedEntries.
 //   - checkOnlyMember: the library loads a restored snapshot before it is committed, so a leader that
 //     is deposed meanwhile is left behind. TestRestoreNeedsAClusterOfOne.
-//   - discardReplacedLog: after a crash during the installation of a snapshot, the log refuses every
+//   - raftstore.DiscardReplacedLog: after a crash during the installation of a snapshot, the log refuses every
 //     further entry. TestLogContinuesAfterAnInterruptedSnapshotInstall.
 //
 // Elections:

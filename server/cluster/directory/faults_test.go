@@ -15,6 +15,8 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/directory/raftstore"
+	"github.com/kvtier/kvtier/server/cluster/directory/raftstore/raftstoretest"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
 	"github.com/kvtier/kvtier/server/cluster/topology"
@@ -156,7 +158,7 @@ func TestStartOnABrokenDisk(t *testing.T) {
 				ID:         id,
 				Dir:        t.TempDir(),
 				Peers:      n,
-				OpenStores: func(string) (*Stores, error) { return n.disk.open() },
+				OpenStores: func(string) (*raftstore.Stores, error) { return n.disk.open() },
 			})
 			if err == nil {
 				t.Errorf("%s: Open succeeded, want an error; Close returned %v", what, d.Close())
@@ -180,7 +182,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
 		tc.kill(t, id)
-		files := &fakePageCache{files: map[string]*cachedFile{}}
+		files := raftstoretest.NewPageCache()
 		open := func(dir string) *Directory {
 			t.Helper()
 			d, err := Open(t.Context(), Config{
@@ -188,7 +190,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 				Dir:        dir,
 				Peers:      tc.nodes[id],
 				Bootstrap:  true,
-				OpenStores: func(dir string) (*Stores, error) { return openStoresOn(files, dir) },
+				OpenStores: func(dir string) (*raftstore.Stores, error) { return raftstore.OpenOn(files, dir) },
 			})
 			if err != nil {
 				t.Fatal(err)
@@ -206,7 +208,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 
 		// Commit 15 joins. Every third one hits a failing sync.
 		for i := range 5 {
-			files.failSyncs(1)
+			files.FailSyncs(1)
 			for j := range 3 {
 				r, err := d.Propose(t.Context(), statetest.Join(statetest.NodeID(10*i+j+2), 1, "n"))
 				if err != nil || r != dirstate.OK {
@@ -214,7 +216,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 				}
 			}
 
-			if files.hasPendingFailure() {
+			if files.HasPendingFailure() {
 				t.Error("the injected sync failure was not triggered")
 			}
 		}
@@ -228,7 +230,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 			if err := d.Close(); err != nil {
 				t.Fatal(err)
 			}
-			files.losePower()
+			files.LosePower()
 			d = open(dir)
 		}
 	})

@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/directory/raftstore"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/config"
 )
@@ -31,7 +32,7 @@ type Recovery struct {
 // PlanRecovery returns what Recover would do, and changes nothing. It returns paging.ErrNotFound if
 // the replica is empty and paging.ErrCorrupt if it is damaged.
 func PlanRecovery(dir string, node ids.NodeID) (*Recovery, error) {
-	stores, err := openReadOnly(walfs.New(), dir)
+	stores, err := raftstore.OpenReadOnly(walfs.New(), dir)
 	if err != nil {
 		return nil, err
 	}
@@ -44,7 +45,7 @@ func PlanRecovery(dir string, node ids.NodeID) (*Recovery, error) {
 // The caller must have given the node a new cluster ID, because this forks the Raft history. After
 // a crash, Recover can be run again. It fails like PlanRecovery.
 func Recover(dir string, node ids.NodeID, requester string) (*Recovery, error) {
-	stores, err := openStores(dir)
+	stores, err := raftstore.Open(dir)
 	if err != nil {
 		return nil, err
 	}
@@ -61,7 +62,7 @@ func Recover(dir string, node ids.NodeID, requester string) (*Recovery, error) {
 }
 
 // recoverStores runs raft.RecoverCluster and closes the stores.
-func recoverStores(stores *Stores, node ids.NodeID, requester string) (_ *Recovery, err error) {
+func recoverStores(stores *raftstore.Stores, node ids.NodeID, requester string) (_ *Recovery, err error) {
 	defer func() { err = errors.Join(err, stores.Close()) }()
 
 	result := &Recovery{}
@@ -98,7 +99,7 @@ func recoverStores(stores *Stores, node ids.NodeID, requester string) (_ *Recove
 }
 
 // lastPosition returns the index and term of the last entry in the log or the snapshot.
-func lastPosition(stores *Stores) (index, term uint64, err error) {
+func lastPosition(stores *raftstore.Stores) (index, term uint64, err error) {
 	snapshots, err := stores.Snapshots.List()
 	if err != nil {
 		return 0, 0, err

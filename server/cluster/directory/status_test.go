@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/directory/raftstore"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
 )
@@ -54,7 +55,7 @@ func TestFailDuringARestart(t *testing.T) {
 		tc := newCluster(t, 1)
 		d := tc.node(statetest.NodeID(1))
 		open := d.cfg.OpenStores
-		d.cfg.OpenStores = func(dir string) (*Stores, error) {
+		d.cfg.OpenStores = func(dir string) (*raftstore.Stores, error) {
 			d.Fail(errors.New("another process has this node's ID"))
 			return open(dir)
 		}

@@ -1,4 +1,4 @@
-package directory
+package raftstore
 
 import (
 	"bytes"
@@ -11,8 +11,9 @@ import (
 
 	"github.com/hashicorp/raft-wal/segment"
 	"github.com/hashicorp/raft-wal/types"
-	"github.com/kvtier/kvtier/paging"
 	"github.com/zeebo/xxh3"
+
+	"github.com/kvtier/kvtier/paging"
 )
 
 // segments manages the log's segment files for raft-wal, and adds a checksum to every entry.

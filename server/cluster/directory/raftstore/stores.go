@@ -1,4 +1,6 @@
-package directory
+// Package raftstore keeps a directory replica's Raft log, stable state and snapshots on disk, and verifies them.
+// [Stores] describes the checks that it adds to raft-wal and to Raft's own snapshot files.
+package raftstore
 
 import (
 	"errors"
@@ -40,13 +42,14 @@ const (
 	snapshotDir = "snapshots" // fixed by hashicorp/raft
 )
 
-func openStores(dir string) (*Stores, error) { return openStoresOn(walfs.New(), dir) }
+// Open calls OpenOn with the operating system's files.
+func Open(dir string) (*Stores, error) { return OpenOn(walfs.New(), dir) }
 
-// openStoresOn verifies and opens the stores in dir, or creates them. If they are damaged, it
+// OpenOn verifies and opens the stores in dir, or creates them. If they are damaged, it
 // returns paging.ErrCorrupt and modifies nothing.
-func openStoresOn(files types.VFS, dir string) (*Stores, error) {
+func OpenOn(files types.VFS, dir string) (*Stores, error) {
 	// Verify through a read-only view first, because opening for writing repairs and deletes files.
-	verified, err := openReadOnly(files, dir)
+	verified, err := OpenReadOnly(files, dir)
 	if errors.Is(err, errNoStores) {
 		err = createStores(dir)
 	} else if err == nil {
@@ -84,16 +87,16 @@ func openStoresOn(files types.VFS, dir string) (*Stores, error) {
 	if err != nil {
 		return nil, errors.Join(err, log.Close())
 	}
-	if err := discardReplacedLog(marked, snapshots); err != nil {
+	if err := DiscardReplacedLog(marked, snapshots); err != nil {
 		return nil, errors.Join(fmt.Errorf("directory log in %s: %w", dir, err), marked.Close())
 	}
 	return &Stores{Log: marked, Stable: log, Snapshots: snapshots, Close: marked.Close}, nil
 }
 
-// discardReplacedLog empties a log that does not lead to the latest snapshot. Raft does that itself after it has stored
+// DiscardReplacedLog empties a log that does not lead to the latest snapshot. Raft does that itself after it has stored
 // the leader's snapshot, unless a crash or a failed write comes between. The log allows no gap, so it would then refuse
-// every further entry.
-func discardReplacedLog(log raft.LogStore, snapshots raft.SnapshotStore) error {
+// every further entry. OpenOn calls this function, and so must whatever opens other stores that survive a restart.
+func DiscardReplacedLog(log raft.LogStore, snapshots raft.SnapshotStore) error {
 	listed, listErr := snapshots.List()
 	first, firstErr := log.FirstIndex()
 	last, lastErr := log.LastIndex()
@@ -140,10 +143,10 @@ func createStores(dir string) error {
 
 var errNoStores = fmt.Errorf("there is no Raft log: %w", paging.ErrNotFound)
 
-// openReadOnly verifies the stores in dir and returns a view of them that discards writes. A
+// OpenReadOnly verifies the stores in dir and returns a view of them that discards writes. A
 // snapshot's contents are verified only when it is opened. It returns errNoStores, or
 // paging.ErrCorrupt if they are damaged.
-func openReadOnly(files types.VFS, dir string) (*Stores, error) {
+func OpenReadOnly(files types.VFS, dir string) (*Stores, error) {
 	manifest, err := readManifest(dir)
 
 	// A missing manifest means a new replica only if no other data exists. Otherwise it is damage.
@@ -226,9 +229,9 @@ func verifyLog(dir string, log raft.LogStore, snapshotIndex uint64) error {
 	return nil
 }
 
-// isDamage reports whether an error proves that stored data is wrong or missing. A failed system
+// IsDamage reports whether an error proves that stored data is wrong or missing. A failed system
 // call does not, because it may succeed later.
-func isDamage(err error) bool {
+func IsDamage(err error) bool {
 	errno, failedCall := errors.AsType[syscall.Errno](err)
 	return errors.Is(err, paging.ErrCorrupt) && (!failedCall || errno == syscall.ENOENT)
 }
@@ -238,7 +241,7 @@ func isDamage(err error) bool {
 // system call or a newer format counts as damage.
 func classifyReadError(err error) error {
 	marked := fmt.Errorf("%w: %w", err, paging.ErrCorrupt)
-	if errors.Is(err, paging.ErrCorrupt) || errors.Is(err, paging.ErrIncompatible) || !isDamage(marked) {
+	if errors.Is(err, paging.ErrCorrupt) || errors.Is(err, paging.ErrIncompatible) || !IsDamage(marked) {
 		return err
 	}
 	return marked
