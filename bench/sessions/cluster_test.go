@@ -27,6 +27,7 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/drain"
 	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/server/sessions/hashdb"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -93,7 +94,7 @@ func startFleet(t *testing.T, servers int, s size, diskMiB int64) *fleet {
 
 // newServices creates the node's services, on every start.
 func (s *server) newServices(cfg *cluster.Config) ([]clustertest.Service, func() error) {
-	store, err := sessions.OpenStore("hashes", s.fs, cfg.Logger)
+	store, err := hashdb.Open("hashes", s.fs, cfg.Logger)
 	if err != nil {
 		s.fleet.T.Fatal(err)
 	}

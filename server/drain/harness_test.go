@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/server/sessions/hashdb"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
@@ -38,7 +39,7 @@ type testNode struct {
 	tc *testCluster
 	fs *vfs.MemFS // survives restarts
 
-	store          *sessions.Store
+	store          *hashdb.Store
 	sessionService *sessions.Service
 	runner         *Runner
 }
@@ -80,7 +81,7 @@ func withConfiguredCluster(
 // newServices opens the node's hash store and creates its services, on every start.
 func (m *testNode) newServices(cfg *cluster.Config) ([]clustertest.Service, func() error) {
 	var err error
-	if m.store, err = sessions.OpenStore("hashes", m.fs, cfg.Logger); err != nil {
+	if m.store, err = hashdb.Open("hashes", m.fs, cfg.Logger); err != nil {
 		m.tc.T.Fatal(err)
 	}
 	m.sessionService = sessions.New(sessions.Config{Self: m.ID, Store: m.store, Logger: cfg.Logger})

@@ -6,7 +6,7 @@
 // that it expects, so the Raft log alone orders appends, freezes and takeovers.
 //
 // The block hashes are too large for the directory. Before proposing an append, the owner writes
-// them to its Store and to a backup node. Any copy can later be verified against the running hash
+// them to its hashdb.Store and to a backup node. Any copy can later be verified against the running hash
 // in the record. Copies are stored per epoch, so a delayed write from a former owner cannot alter a
 // newer epoch.
 //

@@ -1,16 +1,10 @@
 package sessions
 
 import (
-	"context"
-	"encoding/binary"
-	"errors"
 	"sync"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2"
-
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
 // eraseRetryDelay is the pause after a failed erase.
@@ -37,7 +31,7 @@ func (s *Service) Erased() (generation uint64, err error) {
 // eraseLoop follows the purges in the local replica until the Service is closed.
 func (e *eraser) eraseLoop() {
 	h := e.hashes
-	erased := h.cfg.Store.erasedGeneration()
+	erased := h.cfg.Store.ErasedGeneration()
 	var err error
 	for {
 		e.mu.Lock()
@@ -84,7 +78,7 @@ func (e *eraser) erase(generation uint64) error {
 			return err
 		}
 	}
-	return h.cfg.Store.scrub(h.ctx, generation)
+	return h.cfg.Store.Scrub(h.ctx, generation)
 }
 
 // dropClosed deletes the hashes that closed sessions have stored under a name.
@@ -119,47 +113,4 @@ func (h *hashStore) closedBefore(fullName string) (epoch uint64) {
 		}
 	})
 	return epoch
-}
-
-// erasedKey holds the generation that was passed to the last successful scrub. It is no chunk key.
-var erasedKey = []byte("\x00erased")
-
-// scrub removes everything that has been deleted from the Store's files, and records generation.
-func (s *Store) scrub(ctx context.Context, generation uint64) error {
-	if err := s.withRepair(func(db *pebbledb.DB) error { return db.Scrub(ctx) }); err != nil {
-		return err
-	}
-
-	// Keys hold session names, and only reopening removes them from Pebble's manifest.
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.db == nil {
-		return s.openErr
-	}
-	closeErr := s.db.Close(closeTimeout)
-	if s.db, s.openErr = s.openLocked(); s.openErr != nil || closeErr != nil {
-		return errors.Join(closeErr, s.openErr)
-	}
-	if err := s.db.RemoveOldManifests(); err != nil {
-		return err
-	}
-
-	return s.db.Write(func(db *pebble.DB) error {
-		return db.Set(erasedKey, binary.BigEndian.AppendUint64(nil, generation), pebble.Sync)
-	})
-}
-
-// erasedGeneration returns the generation that scrub has recorded, or 0 if it is unknown.
-func (s *Store) erasedGeneration() (generation uint64) {
-	_ = s.withRepair(func(db *pebbledb.DB) error { // after an error, the erase is repeated
-		value, closer, err := db.Pebble().Get(erasedKey)
-		if err != nil {
-			return err
-		}
-		if len(value) == 8 {
-			generation = binary.BigEndian.Uint64(value)
-		}
-		return closer.Close()
-	})
-	return generation
 }

@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"errors"
 	"fmt"
 	"testing"
 
@@ -16,25 +15,4 @@ func TestFrozenFormats(t *testing.T) {
 	}
 	end := paging.NewSessionChain().Append(hashes, 7)
 	golden.Text(t, "chain hashes", fmt.Sprintf("%x %x", end.Hash[:], end.SegmentHash[:]))
-
-	s, err := OpenStore(t.TempDir(), nil, nil)
-	golden.NoError(t, err)
-	defer s.Close()
-	golden.NoError(t, errors.Join(s.Put("t/s", 3, 0, hashes), s.scrub(t.Context(), 4)))
-	golden.NoError(t, s.write("", func(db chunkDB) error {
-		it, err := db.NewIter(nil)
-		if err != nil {
-			return err
-		}
-		for it.First(); it.Valid(); it.Next() {
-			if len(it.Value()) > 0 {
-				golden.Bytes(t, fmt.Sprintf("key %x", it.Key()), it.Value())
-			}
-		}
-		return it.Close()
-	}))
-
-	got, err := s.Hashes("t/s", 3)
-	golden.Decoded(t, hashes, got, err)
-	golden.Decoded(t, 4, s.erasedGeneration(), nil)
 }

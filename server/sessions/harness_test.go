@@ -16,6 +16,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/server/sessions/hashdb"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 )
 
@@ -52,7 +53,7 @@ type testNode struct {
 	tc *testCluster
 	fs *vfs.MemFS // survives restarts
 
-	store *Store
+	store *hashdb.Store
 	svc   *Service
 }
 
@@ -77,7 +78,7 @@ func withCluster(t *testing.T, nodes int, configure func(*testCluster), test fun
 // newServices opens the node's hash store and creates its session service, on every start.
 func (m *testNode) newServices(clusterCfg *cluster.Config) ([]clustertest.Service, func() error) {
 	var err error
-	if m.store, err = OpenStore("hashes", m.fs, clusterCfg.Logger); err != nil {
+	if m.store, err = hashdb.Open("hashes", m.fs, clusterCfg.Logger); err != nil {
 		m.tc.T.Fatal(err)
 	}
 	cfg := Config{Self: m.ID, Store: m.store, Logger: clusterCfg.Logger}
@@ -217,4 +218,12 @@ func (tc *testCluster) awaitOwner(session string, want *testNode) (epoch uint64)
 		return true
 	})
 	return epoch
+}
+
+// testHashes returns the hashes of blocks from to to-1. Different salts give different chains.
+func testHashes(salt byte, from, to int) (out []paging.BlockHash) {
+	for i := from; i < to; i++ {
+		out = append(out, paging.BlockHash{salt, byte(i >> 16), byte(i >> 8), byte(i)})
+	}
+	return out
 }

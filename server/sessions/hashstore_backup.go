@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/sessions/hashdb"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -68,7 +69,7 @@ func (h *hashStore) persistAndReplicateLocked(
 	if err == nil {
 		err = h.cfg.Store.Put(fullName, state.epoch, first, hashes)
 	}
-	if errors.Is(err, errGap) { // the Store was damaged and has lost the earlier hashes
+	if errors.Is(err, hashdb.ErrGap) { // the Store was damaged and has lost the earlier hashes
 		if hashes, err = state.chain.Hashes(0, end.Blocks); err == nil {
 			err = h.cfg.Store.Put(fullName, state.epoch, 0, hashes)
 		}
@@ -337,7 +338,7 @@ func (h *hashStore) recoverHashes(
 	// Start with the local copies of all epochs, and ask other nodes only until the chain is
 	// complete.
 	end := decodeChainEnd(rec.GetChain())
-	found, verified, err := h.cfg.Store.longestVerified(rec.GetSession(), end)
+	found, verified, err := h.cfg.Store.LongestVerified(rec.GetSession(), end)
 	if err != nil {
 		return nil, unreachable, err
 	}

@@ -53,7 +53,7 @@ func (r *hashRepairer) repairLoop() {
 
 		// Nothing can be restored into an unusable Store, and a replica that is behind would report
 		// the wrong sessions as missing.
-		if err := r.cfg.Store.repairIfDamaged(); err != nil {
+		if err := r.cfg.Store.RepairIfDamaged(); err != nil {
 			r.storeErr.Store(new(err.Error()))
 			continue
 		}
@@ -64,7 +64,7 @@ func (r *hashRepairer) repairLoop() {
 
 		// A comparison reads the hashes of every session that relies on this node, so repeat it
 		// only when the Store or the replica has been replaced.
-		replacements := r.cfg.Store.resets.Load() + r.directory().Status().Rebuilds
+		replacements := r.cfg.Store.Resets() + r.directory().Status().Rebuilds
 		if replacements != comparedReplacements {
 			comparedReplacements = replacements
 			missing = r.findMissing()

@@ -50,7 +50,7 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 		// Older epochs can be deleted as soon as the current one is completely stored.
 		rec := h.records.get(fullName)
 		if end := rec.GetChain().GetBlocks(); rec != nil && h.isResponsible(rec) && epoch < rec.GetEpoch() &&
-			(end == 0 || h.cfg.Store.hasHashAt(fullName, rec.GetEpoch(), end-1)) {
+			(end == 0 || h.cfg.Store.HasHashAt(fullName, rec.GetEpoch(), end-1)) {
 			dropBefore[fullName] = rec.GetEpoch()
 		}
 	})

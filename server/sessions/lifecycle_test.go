@@ -578,32 +578,6 @@ func TestConcurrentCalls(t *testing.T) {
 	})
 }
 
-// Repeating an old write leaves later hashes in place. Only different hashes replace the tail.
-func TestDelayedBackupWriteDoesNotTruncate(t *testing.T) {
-	s, err := OpenStore("names", vfs.NewMem(), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.Close()
-
-	putAndCheck := func(first uint64, hashes []paging.BlockHash, want []paging.BlockHash) {
-		t.Helper()
-		if err := s.PutIfChanged("s", 1, first, hashes); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := s.Hashes("s", 1); err != nil || !slices.Equal(got, want) {
-			t.Errorf("%d hashes from %d: %d are stored, want %d; %v", len(hashes), first, len(got), len(want), err)
-		}
-	}
-
-	all := chain(chainA, 0, 2100)
-	putAndCheck(0, all[:1000], all[:1000])
-	putAndCheck(1000, all[1000:2100], all)
-	putAndCheck(1000, all[1000:1001], all)
-	putAndCheck(0, all[:1000], all)
-	putAndCheck(5, chain(chainB, 5, 1), slices.Concat(all[:5], chain(chainB, 5, 1)))
-}
-
 // A node that restarts without a quorum sees no sessions, but must not sweep their hashes.
 func TestHashesOutliveTheQuorum(t *testing.T) {
 	t.Parallel()

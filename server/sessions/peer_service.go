@@ -43,7 +43,7 @@ func (p peerService) GetSessionHashes(
 		return nil, err
 	}
 
-	hashes, verified, err := p.service.cfg.Store.longestVerified(req.GetSession(), decodeChainEnd(req.GetChain()))
+	hashes, verified, err := p.service.cfg.Store.LongestVerified(req.GetSession(), decodeChainEnd(req.GetChain()))
 	if err != nil {
 		return nil, err
 	}

@@ -74,7 +74,7 @@ var patches = []patch{
 	},
 	{
 		// The store of session block hashes drops any write that completes a segment of hashes.
-		file:   "server/sessions/store.go",
+		file:   "server/sessions/hashdb/store.go",
 		anchor: "func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockHash) error {",
 		replacement: `$0
 			completesSegment := first/paging.SegmentBlocks < (first+uint64(len(hashes)))/paging.SegmentBlocks

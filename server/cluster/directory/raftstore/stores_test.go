@@ -6,9 +6,12 @@ import (
 	"testing"
 
 	"github.com/hashicorp/raft"
+	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/server/cluster/directory/raftstore/raftstoretest"
 )
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // Closing the stores releases their file locks, so the same process can reopen them.
 func TestStoresCanBeReopened(t *testing.T) {

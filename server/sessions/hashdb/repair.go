@@ -1,4 +1,4 @@
-package sessions
+package hashdb
 
 import (
 	"errors"
@@ -39,9 +39,9 @@ func (s *Store) withDB(op func(*pebbledb.DB) error) (*pebbledb.DB, error) {
 	return s.db, op(s.db)
 }
 
-// repairIfDamaged replaces the database if a compaction has found it damaged, and retries a
+// RepairIfDamaged replaces the database if a compaction has found it damaged, and retries a
 // replacement that failed. It returns an error if the store is still unusable.
-func (s *Store) repairIfDamaged() error {
+func (s *Store) RepairIfDamaged() error {
 	db, err := s.withDB(func(db *pebbledb.DB) error {
 		// Damage that a compaction finds in the background is not returned by any read, so check
 		// the counter.
@@ -76,7 +76,7 @@ func (s *Store) replaceDamagedDB(damaged *pebbledb.DB, cause error) {
 }
 
 // openLocked opens the database. If it is damaged, it is quarantined and its readable entries are
-// copied to a new one. The rest is restored from other nodes; see hashRepairer.
+// copied to a new one. Package sessions restores the rest from other nodes.
 func (s *Store) openLocked() (*pebbledb.DB, error) {
 	if s.damageErr == nil {
 		// Without its manifest, Pebble would treat the database as a new one.
@@ -107,7 +107,7 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 		return nil, err
 	}
 
-	// A failed salvage is not fatal, because hashRepairer fetches the missing hashes from other
+	// A failed salvage is not fatal, because package sessions fetches the missing hashes from other
 	// nodes.
 	if err := s.salvage(quarantineDir, db); err != nil {
 		s.cfg.Log.Warn("could not salvage the damaged session store", "error", err)

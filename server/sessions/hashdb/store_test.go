@@ -1,10 +1,11 @@
-package sessions
+package hashdb
 
 import (
 	"errors"
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -14,10 +15,18 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
+	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 )
+
+func TestMain(m *testing.M) {
+	if testutil.IsChild() { // the test may leak an abandoned Store
+		os.Exit(m.Run())
+	}
+	goleak.VerifyTestMain(m)
+}
 
 // testHashes returns the hashes of blocks from to to-1. Different salts give different chains.
 func testHashes(salt byte, from, to int) (out []paging.BlockHash) {
@@ -30,7 +39,7 @@ func testHashes(salt byte, from, to int) (out []paging.BlockHash) {
 // mustOpenStore opens the store in the directory "hashes" of fs.
 func mustOpenStore(t *testing.T, fs vfs.FS) *Store {
 	t.Helper()
-	s, err := OpenStore("hashes", fs, nil)
+	s, err := Open("hashes", fs, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -130,7 +139,7 @@ func TestStoreKeepsHashes(t *testing.T) {
 	}
 }
 
-// longestVerified picks the epoch whose hashes match the longest prefix of the recorded chain.
+// LongestVerified picks the epoch whose hashes match the longest prefix of the recorded chain.
 func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 	s := mustOpenStore(t, vfs.NewMem())
 	defer s.Close()
@@ -145,7 +154,7 @@ func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 		}
 	}
 
-	if got, verified, err := s.longestVerified("t/s", end); err != nil || verified != 2000 || len(got) != 2000 {
+	if got, verified, err := s.LongestVerified("t/s", end); err != nil || verified != 2000 || len(got) != 2000 {
 		t.Errorf("got %d hashes, %d verified, %v; want 2000", len(got), verified, err)
 	}
 
@@ -153,7 +162,7 @@ func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 	if err := s.Put("t/s", 2, 1024, testHashes(7, 1024, 1030)); err != nil {
 		t.Fatal(err)
 	}
-	if _, verified, err := s.longestVerified("t/s", end); err != nil || verified != 1024 {
+	if _, verified, err := s.LongestVerified("t/s", end); err != nil || verified != 1024 {
 		t.Errorf("%d hashes verified, %v; want 1024", verified, err)
 	}
 }
@@ -265,7 +274,7 @@ func TestOpenStoreOnFullDisk(t *testing.T) {
 	crashed := mem.CrashClone(vfs.CrashCloneCfg{}) // drops the file lock
 	opened := make(chan error, 1)
 	go func() {
-		_, err := OpenStore("hashes", errorfs.Wrap(crashed, errorfs.InjectorFunc(func(op errorfs.Op) error {
+		_, err := Open("hashes", errorfs.Wrap(crashed, errorfs.InjectorFunc(func(op errorfs.Op) error {
 			if op.Kind.ReadOrWrite() == errorfs.OpIsWrite && strings.HasSuffix(op.Path, ".sst") {
 				return syscall.ENOSPC
 			}
@@ -280,7 +289,7 @@ func TestOpenStoreOnFullDisk(t *testing.T) {
 			t.Errorf("got %v, want ErrIO with ENOSPC", err)
 		}
 	case <-time.After(20 * time.Second):
-		t.Fatal("OpenStore did not return within 20 s")
+		t.Fatal("Open did not return within 20 s")
 	}
 
 	s := mustOpenStore(t, cloneFS(t, crashed))
@@ -300,4 +309,30 @@ func cloneFS(t *testing.T, from vfs.FS) vfs.FS {
 		t.Fatalf("Clone = %v, %v; want success", ok, err)
 	}
 	return to
+}
+
+// Repeating an old write leaves later hashes in place. Only different hashes replace the tail.
+func TestDelayedBackupWriteDoesNotTruncate(t *testing.T) {
+	s, err := Open("names", vfs.NewMem(), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+
+	putAndCheck := func(first uint64, hashes []paging.BlockHash, want []paging.BlockHash) {
+		t.Helper()
+		if err := s.PutIfChanged("s", 1, first, hashes); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := s.Hashes("s", 1); err != nil || !slices.Equal(got, want) {
+			t.Errorf("%d hashes from %d: %d are stored, want %d; %v", len(hashes), first, len(got), len(want), err)
+		}
+	}
+
+	all := testHashes(1, 0, 2100)
+	putAndCheck(0, all[:1000], all[:1000])
+	putAndCheck(1000, all[1000:2100], all)
+	putAndCheck(1000, all[1000:1001], all)
+	putAndCheck(0, all[:1000], all)
+	putAndCheck(5, testHashes(2, 5, 6), slices.Concat(all[:5], testHashes(2, 5, 6)))
 }

@@ -1,4 +1,6 @@
-package sessions
+// Package hashdb keeps the block hashes of sessions on the node's disk, in a Pebble database. It knows nothing of
+// the directory or of other nodes: package sessions decides what to store, and verifies what it reads.
+package hashdb
 
 import (
 	"bytes"
@@ -38,16 +40,16 @@ type Store struct {
 	damageErr error // why the files must be quarantined, until they are
 }
 
-// storeCacheBytes can be small, because active sessions are cached by hashStore.
+// storeCacheBytes can be small, because active sessions are cached by package sessions.
 const storeCacheBytes = 8 << 20
 
-// errGap means that a write would leave a hole in the chain.
-var errGap = fmt.Errorf("preceding hashes are not stored: %w", paging.ErrNotFound)
+// ErrGap means that a write would leave a hole in the chain.
+var ErrGap = fmt.Errorf("preceding hashes are not stored: %w", paging.ErrNotFound)
 
-// OpenStore opens or creates a store in dir. The caller must hold the data directory lock. fs and
+// Open opens or creates a store in dir. The caller must hold the data directory lock. fs and
 // log may be nil. A full, failed or hung disk returns paging.ErrIO, along with ENOSPC if it is
 // full.
-func OpenStore(dir string, fs vfs.FS, log *slog.Logger) (*Store, error) {
+func Open(dir string, fs vfs.FS, log *slog.Logger) (*Store, error) {
 	s := &Store{cfg: pebbledb.Config{
 		FS:         cmp.Or(fs, vfs.Default),
 		Dir:        dir,
@@ -78,6 +80,12 @@ func (s *Store) Close() error {
 	}
 	return db.Close(closeTimeout)
 }
+
+// Resets returns how many damaged databases the store has replaced.
+func (s *Store) Resets() int64 { return s.resets.Load() }
+
+// ReadHashes returns how many hashes all calls of Hashes have returned.
+func (s *Store) ReadHashes() int64 { return s.readHashes.Load() }
 
 // chunkKeySuffixBytes is the size of a key after the session name: a zero byte and two integers.
 const chunkKeySuffixBytes = 1 + 8 + 8
@@ -152,7 +160,7 @@ func (s *Store) write(session string, op func(p chunkDB) error) error {
 	err := s.withRepair(func(db *pebbledb.DB) error {
 		return db.Write(func(db *pebble.DB) error { return op(chunkDB{db}) })
 	})
-	if err != nil && !errors.Is(err, errGap) {
+	if err != nil && !errors.Is(err, ErrGap) {
 		return storeError(session, err)
 	}
 	return err
@@ -177,8 +185,8 @@ func (s *Store) Hashes(session string, epoch uint64) (hashes []paging.BlockHash,
 	return hashes, nil
 }
 
-// hasHashAt reports whether the hash at a position is stored.
-func (s *Store) hasHashAt(session string, epoch, at uint64) (found bool) {
+// HasHashAt reports whether the hash at a position is stored.
+func (s *Store) HasHashAt(session string, epoch, at uint64) (found bool) {
 	_ = s.withRepair(func(db *pebbledb.DB) error { // an unusable store has nothing
 		found = chunkDB{db.Pebble()}.hasHashAt(session, epoch, at)
 		return nil
@@ -219,8 +227,8 @@ func (s *Store) each(lower, upper []byte, f func(session string, epoch uint64)) 
 	return nil
 }
 
-// longestVerified returns the longest prefix, from any epoch, that verifies against end.
-func (s *Store) longestVerified(
+// LongestVerified returns the longest prefix, from any epoch, that verifies against end.
+func (s *Store) LongestVerified(
 	session string,
 	end paging.SessionEnd,
 ) (hashes []paging.BlockHash, verified uint64, err error) {
@@ -287,7 +295,7 @@ func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockH
 		return err
 	}
 	if uint64(len(head)) != first-from || (first > 0 && first == from && !p.hasHashAt(session, epoch, first-1)) {
-		return errGap
+		return ErrGap
 	}
 
 	if from+paging.SegmentBlocks > first+uint64(len(hashes)) {
