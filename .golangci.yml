@@ -59,7 +59,32 @@ linters:
             - pkg: runtime/cgo
               desc: the build must not need a C compiler
 
-        # Layers. Imports point from cmd and bench down to paging.
+        # Layers. Imports point from test, cmd and bench through tools, server and client down to paging.
+        internal:
+          files:
+            - "${base-path}/internal/**"
+          deny:
+            - pkg: github.com/kvtier/kvtier/server
+              desc: internal holds only leaf packages; move this one to tools or test
+            - pkg: github.com/kvtier/kvtier/tier
+              desc: internal holds only leaf packages; move this one to tools or test
+            - pkg: github.com/kvtier/kvtier/client
+              desc: internal holds only leaf packages; move this one to tools or test
+            - pkg: github.com/kvtier/kvtier/tools
+              desc: internal holds only leaf packages; move this one to tools or test
+            - pkg: github.com/kvtier/kvtier/bench
+              desc: internal holds only leaf packages; move this one to tools or test
+        storage:
+          files:
+            - "${base-path}/server/cluster/directory/raftstore/**"
+            - "${base-path}/server/sessions/hashdb/**"
+            - "!$test"
+          allow:
+            - github.com/kvtier/kvtier/server/datadir
+          list-mode: lax
+          deny:
+            - pkg: github.com/kvtier/kvtier/server
+              desc: these stores know only their own files
         paging:
           files:
             - "${base-path}/paging/**"
@@ -129,17 +154,23 @@ linters:
           deny:
             - pkg: github.com/kvtier/kvtier/cmd/internal/benchcmd
               desc: the daemon must not link the benchmarks
-        harness:
+        tools:
           files:
             - "$all"
             - "!$test"
             - "!${base-path}/bench/**"
             - "!${base-path}/cmd/**"
-            - "!${base-path}/tools/demo/**"
-            - "!${base-path}/tools/harness/**"
+            - "!${base-path}/tools/**"
           deny:
-            - pkg: github.com/kvtier/kvtier/tools/harness
-              desc: the harness drives nodes from outside
+            - pkg: github.com/kvtier/kvtier/tools
+              desc: the tools drive nodes from outside, so only cmd, bench and tests import them
+        test:
+          files:
+            - "$all"
+            - "!${base-path}/test/**"
+          deny:
+            - pkg: github.com/kvtier/kvtier/test
+              desc: test is the highest layer
         failpoints:
           files:
             - "$all"
@@ -185,7 +216,7 @@ linters:
             - "!$test"
             - "!${base-path}/tier/pebbledb/**"
             - "!${base-path}/tier/nvme/index.go"
-            - "!${base-path}/server/sessions/**"
+            - "!${base-path}/server/sessions/hashdb/**"
           deny:
             - pkg: github.com/cockroachdb/pebble/v2$
               desc: Pebble stays behind the stores that own its buffers
