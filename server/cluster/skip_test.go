@@ -202,9 +202,9 @@ func TestScatteredNodesSpillEarly(t *testing.T) {
 						node := (id + turn) % 2
 						blocks := (2 - node) * shortTurn
 						if length += blocks; test.isScattered {
-							tc.serveInWindows(node, chain(id, 0, length))
+							tc.serveInChunks(node, chain(id, 0, length))
 						} else {
-							tc.serveInWindows(node, chain(2*id+turn, 0, blocks))
+							tc.serveInChunks(node, chain(2*id+turn, 0, blocks))
 						}
 						time.Sleep(100 * time.Millisecond)
 					}
