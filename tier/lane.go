@@ -296,11 +296,22 @@ func (l *lane) nextBatch() *transferBatch {
 	}
 }
 
-// passTurn returns the index in l.waiting of the queue that uses the turn of queue i. A load passes its turn to the
-// earliest one of its tenant: a hit is useful only once it is complete, so taking turns would delay them all until
-// the last one is. Other tenants and flows without a load keep their turns, whatever the due times are.
+// passTurn returns the index in l.waiting of the queue that uses the turn of queue i.
 //
-// The earliest load may exceed its limit on running work this way, or several would still share a deep queue.
+// An engine can use a hit only once the whole load has arrived. Under plain round robin, ten loads that
+// take a second each would all finish after ten seconds, instead of after one, two, three and so on.
+// The obvious remedy is to sort the whole lane by due time. But clients choose their due times, so one
+// tenant could then take the lane from all others, and flows without a load would have no place in that
+// order.
+//
+// So nextQueue hands out the turns fairly, without looking at due times, and a load then passes its
+// turn to the earliest load of its own tenant. The invariant is that due times only reorder the loads
+// within one tenant. Other tenants, and flows without a load, get the same turns whatever the due times
+// are. A read for a peer passes its turns only until keepsTurnsFrom, and then uses them itself, because
+// a waiting read holds a part of that peer's budget for the link; see maxPeerYield.
+//
+// The earliest load may exceed its limit on running work with the turns that it is given. Otherwise a
+// lane that runs many batches at once would still be shared among several loads.
 func (l *lane) passTurn(i int) int {
 	q := l.waiting[i]
 	if q.flow.load.Due.IsZero() || (q.flow.peer != "" && time.Now().After(q.flow.keepsTurnsFrom)) {

@@ -114,11 +114,21 @@ func (f *fetch) chunkBytesLocked(row int) int64 {
 	return share.limit / policy.ChunkDivisor
 }
 
-// queuedChunkBytesLocked limits a load's chunk by its place in the queue. A load holds its chunk while it waits,
-// so with equal chunks, a long queue would take the RAM from saves, and from loads whose sources are idle.
+// queuedChunkBytesLocked limits the size of a load's chunk by the load's place in the queue.
 //
-// Each load takes half of what the earlier ones have left of a quarter of the RAM. Loads that were overtaken keep their
-// chunks, so the same rule applies to all other fetches and half of the RAM.
+// A load keeps the RAM for its chunk while it waits for its disk or peer. If all loads had chunks of
+// the same size, a long queue in front of one slow source would take all the RAM, from saves and from
+// loads whose sources are idle. The obvious remedy is to make the later loads wait for RAM, but then a
+// load from an idle disk would still wait behind the loads from a stalled peer. Instead, a later load
+// starts with a smaller chunk. That costs little, because the source serves the earlier loads first
+// anyway, and the load's next chunk is larger once it has moved up.
+//
+// Each load takes half of what the loads that are due earlier have left of a quarter of the tenant's
+// RAM, so the sizes form a geometric series. That rule alone gives no bound. In a stream of ever more
+// urgent loads, each would find no earlier load, and the overtaken loads keep the chunks that they
+// already have. So a load also takes no more than half of what all other running fetches have left of
+// half of the RAM. The invariant is that the chunks together stay below half of the RAM, apart from the
+// small minimum that lets every load make progress.
 func (f *fetch) queuedChunkBytesLocked() int64 {
 	ram := f.h.catalog.ram
 	share := ram.shares[f.ns.tenant.num]
@@ -207,11 +217,25 @@ func (f *fetch) abandonRestLocked() {
 	}
 }
 
-// waitForRAMLocked waits until the planned pages fit in RAM beside those that others have pinned, and
-// returns the function to call when the load has ended. It holds no pins while it waits. Near ctx's
-// deadline it gives up waiting, and the load gets what room there is.
+// waitForRAMLocked waits until the fetch's planned pages fit in RAM beside the pages that other calls
+// have pinned. The caller must call release when the fetch has finished loading.
 //
-// A fetch without a deadline does not wait, because leases can last for hours.
+// The obvious approach is to start loading at once, and to wait only when an allocation fails. In a
+// burst of long prompts, every fetch would then pin the beginning of its prefix, and no fetch would
+// find room for the rest. All of them would time out, although RAM could have served them one after the
+// other. So there are two invariants. A fetch holds no pins while it waits, and a fetch that may start
+// is charged at once, in ramQueue.runningBytes, for all that it will load. Only the first fetch in the
+// queue may start, or a stream of small fetches would starve a large one.
+//
+// Without pins, the fetch's blocks may be evicted during the wait, and other fetches may load them. The
+// fetch therefore plans and pins again before it decides to start. Such a pass visits every row under
+// the lock, which is too expensive for every wake-up. So the inner loop judges wake-ups by the totals
+// of the previous pass, and the outer loop makes the passes.
+//
+// The wait is bounded in three ways, after which the fetch starts with whatever room there is. The
+// fetch leaves a fifth of its time for loading. A fetch without a deadline does not wait at all,
+// because leases can hold the RAM for hours. And a fetch that belongs to a load, whose deadline is
+// minutes away, waits only for maxLeaseWait while nothing but leases is in its way.
 func (f *fetch) waitForRAMLocked(ctx context.Context) (release func()) {
 	h, ram := f.h, f.h.catalog.ram
 	deadline, hasDeadline := ctx.Deadline()

@@ -181,8 +181,21 @@ func (a *Attachment) Detach() {
 	a.freeIfUnmapped()
 }
 
-// freeIfUnmapped ends the quarantine and frees the attachment's memory if the process can no longer
-// read it: the fd socket is closed, or the client confirmed that it has unmapped everything.
+// freeIfUnmapped ends the quarantine and frees the attachment's memory if the engine's process can no
+// longer read it.
+//
+// An engine reads leased pages straight from shared memory, so the node can neither see nor stop a
+// read. The obvious time to release an engine's leases is the end of its gRPC stream. But a stream also
+// ends when a keepalive times out on a process that is only paused, or whose GPU is still running a
+// kernel. If the node reused the slots then, the engine would go on to compute with the pages of
+// another prompt. No timeout is safe either, for the same reason.
+//
+// The invariant is that leased pages stay pinned, and staging memory stays allocated, until there is
+// proof that the process has let go. There are two proofs. The kernel closes the fd socket when the
+// process exits, and a live client closes that socket only after it has finished with the memory. Or
+// the client confirms, when it attaches again, that it has unmapped everything. The end of the stream
+// and these events can come in any order, so each of them calls this function, and only the last one
+// frees anything.
 func (a *Attachment) freeIfUnmapped() {
 	a.mu.Lock()
 	mayStillRead := a.hasFDConnLocked() && !a.unmapped

@@ -53,8 +53,21 @@ func (r *MissedRecovery) Check() error {
 	return nil
 }
 
-// Run tells other nodes whether this one's cluster works, and looks for a recovered cluster while that is in doubt,
-// until ctx ends.
+// Run looks for a cluster that was recovered from this node's cluster, for as long as the state of this
+// node's cluster is in doubt, until ctx ends. It also tells the nodes that probe this one whether its
+// cluster works.
+//
+// The obvious rule is to stop serving as soon as any peer belongs to a recovered cluster. But an
+// operator may run a recovery by mistake, on one node of a healthy cluster, and that rule would take
+// all the other nodes out of service. The opposite rule, to go on whenever this node has a leader,
+// fails too: the lost voters may return after a real recovery, elect a leader among themselves, and
+// serve pages that the recovered cluster has purged.
+//
+// The invariant is that this node serves beside a recovered cluster that it has found only if its own
+// cluster has a leader and more running nodes. To keep healthy clusters from probing each other all the
+// time, the node searches only while it has no leader or may be outnumbered, and only if that has been
+// so for two checks in a row. A node that has yielded keeps checking, and returns to service if its own
+// cluster prevails in a fresh count.
 func (r *MissedRecovery) Run(ctx context.Context, j *Joiner, node *cluster.Node) {
 	// A single check in doubt may only have met the node's start or an election.
 	wasInDoubt := false

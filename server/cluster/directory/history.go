@@ -127,8 +127,23 @@ func (h committedHistory) disproveTerm(theirs entryID) (proof string) {
 		theirs.term, theirs.index, own.term, own.index)
 }
 
-// guardHistory answers a request that could overwrite committed entries, and reports whether it has done so. Raft must
-// then not see the request.
+// guardHistory answers a request that could overwrite committed entries, and reports whether it has
+// done so. Raft must then not see the request.
+//
+// The invariant is that a replica never replaces an entry that it has applied. The obvious check is to
+// refuse every request that starts before the last applied entry. But a healthy leader sends such
+// requests all the time: after an election, after a lost response, and while it searches for the end of
+// a follower's log. And a deposed leader may rightly lack what its successors have committed. Stopping
+// is permanent, so the replica stops only on proof, and there are three outcomes:
+//
+//   - The request is from a current leader, and contradicts an applied entry in its term or its contents.
+//     No correct leader can send that, so the replica has diverged, and stops for good.
+//   - The request goes back to entries that the replica can no longer compare, because it has compacted
+//     them or the request is a snapshot, and the leader has the same term as the last applied entry.
+//     Restored voters may be using that term for a second time, but the request may also be an innocent
+//     repetition. The replica answers with a higher term, which forces an election. A rightful leader
+//     then continues at the end of this log, and any other leader's new term yields the proof.
+//   - Every other request goes to Raft.
 func (d *Directory) guardHistory(r *replica, rpc raft.RPC) (isRefused bool) {
 	var leaderTerm uint64
 	var base entryID
@@ -157,9 +172,7 @@ func (d *Directory) guardHistory(r *replica, rpc raft.RPC) (isRefused bool) {
 		return true
 	}
 
-	// The leader of the last applied entry's term may go back to where no entries can be compared. Either a response
-	// was lost, or restored voters use that term again. An election decides: a rightful leader then continues at the
-	// end of this log, and any other proves the divergence with its new term.
+	// Without proof, ask for an election if the leader goes back to entries that cannot be compared.
 	goesBack := leaderTerm == history.last.term && base.index < history.last.index
 	if !goesBack {
 		return false

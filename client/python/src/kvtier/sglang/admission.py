@@ -17,7 +17,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, TypeAlias
 
 from sglang.srt.managers.scheduler_components.prefill_admission import AddReqResult
 
@@ -25,6 +25,14 @@ from kvtier._integration.logs import logging_failure
 from kvtier.sglang.hit_limit import max_hit_tokens
 from kvtier.sglang.hits import Hits, rank_of
 from kvtier.sglang.tree import is_tree_node, saved_tokens
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.req import Req
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.managers.scheduler_components.prefill_admission import PrefillAdder, _PrefillAdmission
+    from sglang.srt.managers.scheduler_components.request_list import ReqList
+    from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle, MatchResult
+    from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 
 # A request whose prefix SGLang keeps evicting computes the rest after this many loads.
 _MAX_LOADS = 4
@@ -36,16 +44,18 @@ _PREFETCH_DEPTH = 32
 # displaces. So concurrent loads from RAM get only this share of the engine's cache. They share one bus anyway.
 _EXCLUSIVE_LOAD_SHARE = 1 / 8
 
-# SGLang's `_select_prefill_admission` for one request. Keywords replace its arguments. It changes nothing, and returns
-# either the shape of the request's prefill or an AddReqResult.
-Select = Callable[..., Any]
+# SGLang's answer for one request: the shape of its prefill if it may start, and otherwise an AddReqResult.
+Verdict: TypeAlias = "_PrefillAdmission | AddReqResult"
+
+# SGLang's `_select_prefill_admission` for one request. Keywords replace its arguments. It changes nothing.
+Select = Callable[..., Verdict]
 
 
 @dataclass(eq=False)
 class _Stay:
     """A request's stay in SGLang's queue. A retracted or preempted request begins a new one."""
 
-    request: Any
+    request: Req
     rank: int  # lower for a more urgent request
     max_hit: int  # tokens
 
@@ -73,7 +83,7 @@ class _Load:
 class _Pass:
     """What has happened while SGLang chose the latest batch."""
 
-    adder: Any = None  # SGLang's PrefillAdder, once its budget has been charged for the loads
+    adder: PrefillAdder | None = None  # SGLang's PrefillAdder, once its budget has been charged for the loads
     accepted: list[_Stay] = field(default_factory=list)  # SGLang may have started them
     has_held_back: bool = False  # a request has had to wait for a loaded one
     has_reached_loaded: bool = False  # a loaded request has had its turn
@@ -82,30 +92,42 @@ class _Pass:
 class Admission:
     """The queued requests. A step takes no time for those that merely wait.
 
+    Each queued request has a stay in `_stays`, and is in one of three states. These are all the transitions:
+
+      State    Recorded as    Event                                             Next state  Made by
+      waiting  neither below  SGLang would start the request, which has a hit   loading     _begin_load
+      loading  in `_loads`    SGLang has ended the load, with or without pages  loaded      _collect_loads
+      loaded   in `_loaded`   The request gets its turn                         waiting     admit
+      loaded                  The second lookup has found nothing               waiting     _admit_hit
+      loaded                  SGLang has skipped the request                    waiting     _put_loaded_next, update
+      any                     The request has started or was aborted            (no stay)   _forget
+
     Attributes:
         is_looking_up: SGLang is making the lookup of a load, and not that of an arrival.
     """
 
-    def __init__(self, scheduler: Any, hits: Hits, is_exclusive: bool) -> None:
+    def __init__(self, scheduler: Scheduler, hits: Hits, is_exclusive: bool) -> None:
         self.is_looking_up = False
         self._scheduler = scheduler
         self._hits = hits
         self._is_exclusive = is_exclusive
-        self._stays: dict[Any, _Stay] = {}  # by request
-        self._loads: dict[Any, _Load] = {}  # by SGLang's handle, until it frees their slots, even after an abort
+        self._stays: dict[Req, _Stay] = {}  # by request
+        self._loads: dict[
+            CacheRequestHandle, _Load
+        ] = {}  # by SGLang's handle, until it frees their slots, even after an abort
         self._loaded: set[_Stay] = set()  # their loads have ended, and they have the next turn
         self._pass = _Pass()
 
     # Arrivals, lookups and departures.
 
-    def enqueue(self, cache: Any, request: Any) -> None:
+    def enqueue(self, cache: UnifiedRadixCache, request: Req) -> None:
         """Note a request that SGLang is about to look up and queue."""
         self._forget(request)
         self._stays[request] = _Stay(request, rank_of(self._scheduler, request), max_hit_tokens(request, cache))
         with logging_failure("lookup"):
             self._hits.begin(request)
 
-    def on_hit(self, request: Any, end_tokens: int, is_in_memory: bool) -> bool:
+    def on_hit(self, request: Req, end_tokens: int, is_in_memory: bool) -> bool:
         """Note that all ranks have found a request's prefix up to a token. Returns whether to load it now."""
         stay = self._stays.get(request)
         if stay is None:
@@ -114,7 +136,7 @@ class Admission:
         stay.is_in_memory = is_in_memory
         return request.cache_request_handle in self._loads
 
-    def cancel_loads(self, cache: Any) -> None:
+    def cancel_loads(self, cache: UnifiedRadixCache) -> None:
         """Make SGLang give up all loads. Their requests keep their hits, and load again at their next turn."""
         for handle, state in list(cache.linker.prefetches.items()):
             is_arrival = state.lookup_future is not None and handle not in self._loads
@@ -130,7 +152,7 @@ class Admission:
         self._loads.clear()
         self._pass = _Pass()
 
-    def _forget(self, request: Any) -> None:
+    def _forget(self, request: Req) -> None:
         stay = self._stays.pop(request, None)
         if stay is None:
             return
@@ -140,7 +162,7 @@ class Admission:
 
     # Between two of SGLang's passes over its queue.
 
-    def step(self, cache: Any) -> None:
+    def step(self, cache: UnifiedRadixCache) -> None:
         """Call this after SGLang's poll, and before it chooses a batch."""
         self.update(cache)
 
@@ -159,7 +181,7 @@ class Admission:
         with logging_failure("prefetch"):
             self._hits.prefetch(waiting)
 
-    def update(self, cache: Any) -> None:
+    def update(self, cache: UnifiedRadixCache) -> None:
         """Forget the requests that have left the queue, and notice the loads that have ended."""
         last_pass, self._pass = self._pass, _Pass()
 
@@ -178,7 +200,7 @@ class Admission:
 
         self._collect_loads(cache)
 
-    def _queues(self) -> list[Any]:
+    def _queues(self) -> list[ReqList]:
         """Return SGLang's queues, in the order of their turns. A prefill engine first waits for a decode engine."""
         bootstrap = self._scheduler.disagg_prefill_bootstrap_queue
         return [self._scheduler.waiting_queue] + ([bootstrap.queue] if bootstrap is not None else [])
@@ -187,7 +209,7 @@ class Admission:
         bootstrap = self._scheduler.disagg_prefill_bootstrap_queue
         return sum(map(len, self._queues())) + (len(bootstrap.room_waiters) if bootstrap is not None else 0)
 
-    def _collect_loads(self, cache: Any) -> None:
+    def _collect_loads(self, cache: UnifiedRadixCache) -> None:
         for handle in [handle for handle in self._loads if handle not in cache.linker.prefetches]:
             stay = self._loads.pop(handle).stay
             self._scheduler.running_batch.batch_is_full = False  # the load's memory may have been what filled it
@@ -198,7 +220,7 @@ class Admission:
 
     # During a pass.
 
-    def present(self, cache: Any, request: Any, match: Any) -> Any:
+    def present(self, cache: UnifiedRadixCache, request: Req, match: MatchResult) -> MatchResult:
         """Return SGLang's MatchResult for a request, with what only the node has as a host hit."""
         stay = self._stays.get(request)
         if stay is None or not is_tree_node(match.last_device_node):
@@ -213,8 +235,23 @@ class Admission:
         may_load = stay.loads < _MAX_LOADS and request.owner_list is self._scheduler.waiting_queue
         return match._replace(host_hit_length=tokens) if tokens > 0 and may_load else match
 
-    def admit(self, adder: Any, request: Any, select: Select, state_slots: int) -> Any:
+    def admit(self, adder: PrefillAdder, request: Req, select: Select, state_slots: int) -> Verdict:
         """Decide on the next request in SGLang's order, whose prefix SGLang has matched and locked.
+
+        The obvious design is to load each hit when its request arrives. The loads would then take KV memory in
+        the order of arrival, so the cache would decide which requests run, instead of SGLang's policy and
+        priorities. Here a load begins only when SGLang would start the request. But a load takes several steps,
+        in which SGLang regards the request as merely queued and would give its resources to others.
+
+        The invariant is that a request behind a loading or loaded one gets only what would be left if that
+        earlier request had started. Three rules keep it. First, each pass charges SGLang's budget with the
+        memory that the loading requests have yet to take. Second, a request may start only if a place in the
+        batch and an adapter's slot remain for the loading requests that are ahead of it. Third, a loaded
+        request has the next turn, unless another request is more urgent. Its pages are in SGLang's tree but are
+        not locked, so any request that went first could evict them.
+
+        The exception is a load from a disk or a peer, which keeps its place in the batch only against less
+        urgent requests. Otherwise a few slow loads would leave the GPUs idle.
 
         Returns:
             The shape of the request's prefill if it starts, which it never does with a host hit. Otherwise CONTINUE
@@ -241,7 +278,7 @@ class Admission:
             self._loaded.remove(stay)
             self._pass.has_reached_loaded = True
         else:
-            is_held_back = self._put_loaded_next(stay)  # it could evict what they have loaded
+            is_held_back = self._put_loaded_next(stay)  # this request could evict what others have loaded
             if is_held_back:
                 self._pass.has_held_back = True
                 return self._pass_over(request)
@@ -281,7 +318,7 @@ class Admission:
         self._loaded -= {loaded[request] for request in loaded.keys() - moved}
         return bool(moved)
 
-    def _loading_ahead_of(self, stay: _Stay) -> list[Any]:
+    def _loading_ahead_of(self, stay: _Stay) -> list[Req]:
         """Return the loading requests to which a request must leave their places.
 
         A load from a disk or a peer keeps its place only against less urgent requests. Otherwise a few slow loads
@@ -295,7 +332,7 @@ class Admission:
                 ahead.append(other.request)
         return ahead
 
-    def _has_place(self, adder: Any, request: Any, ahead: list[Any]) -> bool:
+    def _has_place(self, adder: PrefillAdder, request: Req, ahead: list[Req]) -> bool:
         """Ask SGLang whether a request would have a place and an adapter's slot, had the loading ones started."""
         scheduler, running = self._scheduler, adder.running_batch
         starting = [*adder.can_run_list, *ahead]
@@ -306,7 +343,7 @@ class Admission:
         adapters = {other.lora_id for other in (*running.reqs, *starting) if not other.finished()}
         return bool(scheduler.can_schedule_lora_req(request, adapters))
 
-    def _admit_hit(self, adder: Any, stay: _Stay, select: Select, state_slots: int) -> Any:
+    def _admit_hit(self, adder: PrefillAdder, stay: _Stay, select: Select, state_slots: int) -> Verdict:
         """Start a request's load if SGLang would start the request."""
         cache, request = adder.tree_cache, stay.request
         tokens, prefix_len = request.host_hit_length, request.prefix_len
@@ -339,7 +376,7 @@ class Admission:
         self._charge(adder, request.cache_request_handle)
         return self._pass_over(request)
 
-    def _refuse_hit(self, adder: Any, stay: _Stay, select: Select) -> Any:
+    def _refuse_hit(self, adder: PrefillAdder, stay: _Stay, select: Select) -> Verdict:
         """Treat a hit for which no memory will become free as a miss, which needs no room for a window or a state."""
         if _has_transfers(adder.tree_cache):  # SGLang does not know that they will give memory back
             return AddReqResult.OTHER
@@ -357,7 +394,7 @@ class Admission:
         copying = sum(load.tokens for load in self._loads.values() if load.stay.is_in_memory)
         return not copying or copying + tokens <= _EXCLUSIVE_LOAD_SHARE * self._scheduler.max_total_num_tokens
 
-    def _begin_load(self, cache: Any, load: _Load) -> None:
+    def _begin_load(self, cache: UnifiedRadixCache, load: _Load) -> None:
         """Look a request up again, and load what that finds. The node may have lost the hit since the arrival."""
         stay = load.stay
         stay.loads += 1
@@ -374,7 +411,7 @@ class Admission:
         cache.linker.check_prefetch_events()
         self._collect_loads(cache)
 
-    def _charge(self, adder: Any, handle: Any) -> None:
+    def _charge(self, adder: PrefillAdder, handle: CacheRequestHandle) -> None:
         """Charge SGLang's budget for this pass with the memory that a loading request has yet to take."""
         load, state = self._loads[handle], adder.tree_cache.linker.prefetches[handle]
         if state.discard:
@@ -390,11 +427,11 @@ class Admission:
             chunk_limit=adder.rem_chunk_tokens,
         )
 
-    def _pass_over(self, request: Any) -> Any:
+    def _pass_over(self, request: Req) -> Verdict:
         self._scheduler._drop_unadmitted_match(request)  # SGLang does this only for a request that ends its pass
         return AddReqResult.CONTINUE
 
-    def _start_without_hit(self, adder: Any, stay: _Stay, select: Select) -> Any:
+    def _start_without_hit(self, adder: PrefillAdder, stay: _Stay, select: Select) -> Verdict:
         """Let a request that may have been matched with a host hit compute that hit."""
         # SGLang keeps a part of a bidirectional prefix only together with a hit, so it must match the request again.
         request = stay.request
@@ -403,28 +440,28 @@ class Admission:
         request.host_hit_length = 0
         return self._start(adder, stay, select(host_hit_length=0))
 
-    def _start(self, adder: Any, stay: _Stay, shape: Any) -> Any:
+    def _start(self, adder: PrefillAdder, stay: _Stay, shape: Verdict) -> Verdict:
         if not isinstance(shape, AddReqResult):
             self._pass.accepted.append(stay)
         return _verdict(adder, shape)
 
 
-def without_admission(select: Select, host_hit_length: int) -> Any:
+def without_admission(select: Select, host_hit_length: int) -> Verdict:
     """Answer in place of `Admission.admit` after `reset`. A request that has been matched with a hit waits a step."""
     return AddReqResult.OTHER if host_hit_length else select()
 
 
-def _verdict(adder: Any, shape: Any) -> Any:
+def _verdict(adder: PrefillAdder, shape: Verdict) -> Verdict:
     """Return SGLang's own answer, unless that would abort a request for memory that transfers will give back."""
     if shape is AddReqResult.UNSCHEDULABLE and _has_transfers(adder.tree_cache):
         return AddReqResult.OTHER
     return shape
 
 
-def _has_transfers(cache: Any) -> bool:
+def _has_transfers(cache: UnifiedRadixCache) -> bool:
     return bool(cache.linker.prefetches or cache.linker.pending_offloads)
 
 
-def _is_idle(adder: Any) -> bool:
+def _is_idle(adder: PrefillAdder) -> bool:
     """Return whether no request holds memory that another could wait for."""
     return not (adder.can_run_list or adder.running_batch.reqs or adder.kv_awaiting_transfer)

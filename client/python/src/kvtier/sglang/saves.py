@@ -156,8 +156,18 @@ class Saves:
     def offer(self, origin: Chain, node: Any) -> None:
         """Save a request's path up to a tree node, as far as the request has not done so yet.
 
-        SGLang saves a tree node only once. But the node may have lost it since, and SGLang may have added a
-        state or a window to it, as at the end of a shared system prompt. Pages that the node has are not copied.
+        SGLang asks for the save of a tree node only once, and regards the tree node as stored from then on.
+        Following SGLang would lose the most valuable prefixes. A system prompt that always hits in SGLang's own
+        cache is never read from the kvtier daemon, so the daemon evicts it, and all the later blocks that the
+        daemon still has become useless. SGLang may also add a recurrent state or a window to a tree node long
+        after its save, as at the end of a shared system prompt.
+
+        So each request saves its prefix again. The daemon skips the pages that it has, so such a save usually
+        copies nothing. The obvious shortcut is to look the prefix up first and to queue a save only if
+        something is missing. But each TP rank could get a different answer, and SGLang pairs the ranks' results
+        by their order in the queue. The invariant is that all ranks queue the same saves, so the decision uses
+        only the tree, the request and results that the ranks have compared. `_offered` records how far each
+        request has come, so that a prompt that is computed in chunks offers each block once.
 
         Args:
             origin: Gives the request, its session and SGLang's cache.

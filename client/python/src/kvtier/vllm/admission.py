@@ -157,7 +157,23 @@ class Admitter:
         attempt.declined_blocks = 0
 
     def poll(self, request: Request, hit: SlowHit, now: float) -> int | None:
-        """Return the end of the blocks to load, or None while that is not decided."""
+        """Return the end of the blocks to load, or None while that is not decided.
+
+        vLLM asks for a queued request's hit again in every step, until the request gets its blocks. Asking the
+        node each time would block the scheduler on an RPC, and the answer could change from step to step. The
+        node would also count the same load many times in its forecasts. So the prefetch thread asks once for
+        each attempt, and this method returns None, which makes vLLM skip the request, until the answer is
+        there. The invariant is that an attempt has at most one decision and one key.
+
+        Keeping that decision for the request's whole life fails too, because the hit changes while the request
+        waits. vLLM may evict the prefix that it had cached itself, so that a decision about a few blocks would
+        come to cover the whole prompt. If the decision no longer applies, the attempt ends, which frees its
+        place on the node, and a new attempt asks again.
+
+        Neither the wait nor the repetition may starve the request. `must_load` makes it load without a decision
+        after _ANSWER_TIMEOUT, after _MAX_REVISIONS new attempts, while the engine's prefill rate is unknown,
+        and for a handover from a prefill engine.
+        """
         attempt = self.attempt(request)
         decision = attempt.decision
         if decision is not None and not attempt.must_load and not decision.applies_to(hit):
