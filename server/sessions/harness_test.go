@@ -3,7 +3,6 @@ package sessions
 import (
 	"context"
 	"fmt"
-	"os"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -22,9 +21,6 @@ import (
 
 func TestMain(m *testing.M) {
 	testutil.TuneForFakeTime()
-	if testutil.IsChild() { // the test may leak an abandoned Store
-		os.Exit(m.Run())
-	}
 	goleak.VerifyTestMain(m)
 }
 
@@ -218,12 +214,4 @@ func (tc *testCluster) awaitOwner(session string, want *testNode) (epoch uint64)
 		return true
 	})
 	return epoch
-}
-
-// testHashes returns the hashes of blocks from to to-1. Different salts give different chains.
-func testHashes(salt byte, from, to int) (out []paging.BlockHash) {
-	for i := from; i < to; i++ {
-		out = append(out, paging.BlockHash{salt, byte(i >> 16), byte(i >> 8), byte(i)})
-	}
-	return out
 }
