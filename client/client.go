@@ -18,15 +18,18 @@ import (
 // Client is a client for one kvtier node. It is safe for concurrent use. Calls return ErrClosed
 // after Close.
 //
-// Calls use the current link, which is one connection to the node. When the link fails,
-// reconnectLoop replaces it. The Client holds the state that outlives a link: registered
-// namespaces, open sessions, memory budgets and counters.
-//
-// A local client's connection is called an attachment. The application may still have views (open
-// references to pages) into the shared memory of an attachment that has ended, so its link is kept
-// in closedLinks until the last view is closed.
+// Besides the methods listed here, it has those of [SessionCalls]: Session, Sessions,
+// MigrateSession, CancelMigration and CloseSession.
 type Client struct {
 	SessionCalls // for the client's tenant
+
+	// Calls use the current link, which is one connection to the node. When the link fails,
+	// reconnectLoop replaces it. The Client holds the state that outlives a link: registered
+	// namespaces, open sessions, memory budgets and counters.
+	//
+	// A local client's connection is called an attachment. The application may still have views (open
+	// references to pages) into the shared memory of an attachment that has ended, so its link is kept
+	// in closedLinks until the last view is closed.
 
 	cfg Config
 	log *slog.Logger

@@ -120,6 +120,16 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 	testutil.Eventually(t, "all leases to be released", func() bool { return node.Metrics().Leases == 0 })
 }
 
+func TestWriteBlocksWithoutFillIsAnError(t *testing.T) {
+	t.Parallel()
+
+	c := openClient(t, localDaemonConfig(startDaemon(t, nil)))
+	request := client.ReserveRequest{Namespace: registerNamespace(t, c), Hashes: chain(1, 2)}
+	if _, err := c.WriteBlocks(t.Context(), request, client.CommitOptions{}, nil); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("got %v, want ErrInvalid", err)
+	}
+}
+
 func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	t.Parallel()
 

@@ -1,4 +1,6 @@
-// Package client is the Go client for kvtier. Operator calls are in package admin.
+// Package client is the Go client for kvtier. Operator calls are in package admin, and
+// examples/engine in the repository is a complete program.
+//
 // A block is the KV cache of a fixed number of tokens. It is stored as one page per part, such as
 // one page per tensor-parallel rank.
 //

@@ -16,9 +16,22 @@ import (
 // each. Offset returns a page's position in the range. Offsets are multiples of UnitBytes, so an
 // attention kernel's block table can store them divided by UnitBytes.
 type Pool struct {
-	shmmap.PoolInfo
+	Device      string // "host" or "cuda"
+	Name        string // human-readable device name
+	UUID        []byte // nil if the device has none
+	ExtentBytes int64
+	MaxExtents  int
+	UnitBytes   int64 // alignment of pages
+	// Memory is the whole range if the device is emulated in host memory. Only leased pages may be
+	// read. It is nil on a GPU, whose extents the engine imports with Descriptor.
+	Memory []byte
 
 	extents *shmmap.Set
+}
+
+// Offset returns the byte offset of a page within the pool's address range. Lease.Slot returns s.
+func (p *Pool) Offset(s paging.Slot) int64 {
+	return shmmap.PoolIndex(s.Extent)*p.ExtentBytes + int64(s.Offset)
 }
 
 // Descriptor returns a new file descriptor for an extent, to import into a device. The caller must
@@ -50,8 +63,19 @@ func (c *Client) Pool() (*Pool, error) {
 	if err != nil {
 		return nil, err
 	}
-	if transport.extents.Pool == nil {
+	pool := transport.extents.Pool
+	if pool == nil {
 		return nil, fmt.Errorf("the node has no HBM tier, or Config.DevicePool is not set: %w", paging.ErrInvalid)
 	}
-	return &Pool{PoolInfo: transport.extents.Pool.PoolInfo, extents: transport.extents}, nil
+
+	return &Pool{
+		Device:      pool.Arena.GetDevice(),
+		Name:        pool.Arena.GetDeviceName(),
+		UUID:        pool.Arena.GetDeviceUuid(),
+		ExtentBytes: int64(pool.Arena.GetExtentBytes()),
+		MaxExtents:  int(pool.Arena.GetMaxExtents()),
+		UnitBytes:   paging.UnitBytes,
+		Memory:      pool.Memory,
+		extents:     transport.extents,
+	}, nil
 }

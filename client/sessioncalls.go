@@ -174,12 +174,16 @@ type MigrateRequest struct {
 
 // MigrateSession migrates a session and returns the final progress. It calls report with the plan
 // first and then with each progress update. The migration continues if ctx ends. A dry run only
-// reports the plan and returns nil.
+// reports the plan and returns nil. report may be nil.
 func (c SessionCalls) MigrateSession(
 	ctx context.Context,
 	r MigrateRequest,
 	report func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress),
 ) (*kvtierv1.MigrationProgress, error) {
+	if report == nil {
+		report = func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {}
+	}
+
 	req := &kvtierv1.MigrateSessionRequest{
 		Session:           r.Session,
 		Tenant:            r.Tenant,

@@ -15,7 +15,8 @@ const stagingPollInterval = 20 * time.Millisecond
 // WriteBlocks reserves, fills and commits blocks in batches that fit the staging area, the memory
 // that holds pages until they are committed. It calls fill serially for each page that the node
 // lacks, with the block's index in r.Hashes. fill must write all of dst and must not retain it. An
-// error from fill aborts the batch and is returned. o.Rows is ignored.
+// error from fill aborts the batch and is returned. fill may be nil only if r.Region has the pages.
+// o.Rows is ignored.
 //
 // The result has one Outcome per block, even on error. OutcomeExists, OutcomeInFlight and
 // OutcomeRepeated mean that no write was needed. OutcomeNoSpace and OutcomeOverQuota stop the write
@@ -32,6 +33,9 @@ func (c *Client) WriteBlocks(
 	if r.Region != nil && len(r.Blocks) != len(r.Hashes) {
 		return outcomes, fmt.Errorf("write blocks: %d region blocks for %d hashes: %w",
 			len(r.Blocks), len(r.Hashes), paging.ErrInvalid)
+	}
+	if r.Region == nil && fill == nil {
+		return outcomes, fmt.Errorf("write blocks: fill is nil, and no region has the pages: %w", paging.ErrInvalid)
 	}
 
 	o.Rows = nil

@@ -20,6 +20,9 @@ import (
 // Client calls a node's operator API. It is safe for concurrent use. Errors match the sentinels in
 // package paging, and a caller who is not an operator gets ErrDenied. Unary calls without a
 // deadline are limited by Config.CallTimeout.
+//
+// Besides the methods listed here, it has those of [client.SessionCalls]: Session, Sessions,
+// MigrateSession, CancelMigration and CloseSession.
 type Client struct {
 	client.SessionCalls
 

@@ -42,6 +42,37 @@ func (*fakeAdminService) ListNodes(
 	return nil, ctx.Err()
 }
 
+func (*fakeAdminService) DrainNode(_ *kvtierv1.DrainNodeRequest, stream kvtierv1.AdminService_DrainNodeServer) error {
+	proposal := &kvtierv1.DrainNodeResponse_Proposal{Proposal: &kvtierv1.PlanProposal{}}
+	status := &kvtierv1.DrainNodeResponse_Status{Status: &kvtierv1.PlanStatus{}}
+	return errors.Join(
+		stream.Send(&kvtierv1.DrainNodeResponse{Message: proposal}),
+		stream.Send(&kvtierv1.DrainNodeResponse{Message: status}))
+}
+
+func (*fakeAdminService) VerifyClaims(
+	context.Context,
+	*kvtierv1.VerifyClaimsRequest,
+) (*kvtierv1.VerifyClaimsResponse, error) {
+	return &kvtierv1.VerifyClaimsResponse{}, nil
+}
+
+func (*fakeAdminService) ScrubPages(
+	context.Context,
+	*kvtierv1.ScrubPagesRequest,
+) (*kvtierv1.ScrubPagesResponse, error) {
+	return &kvtierv1.ScrubPagesResponse{Pages: 3}, nil
+}
+
+func (*fakeAdminService) RecordTrace(
+	_ *kvtierv1.RecordTraceRequest,
+	stream kvtierv1.AdminService_RecordTraceServer,
+) error {
+	return errors.Join(
+		stream.Send(&kvtierv1.RecordTraceResponse{Request: &kvtierv1.TraceRequest{}}),
+		stream.Send(&kvtierv1.RecordTraceResponse{Limit: "requests"}))
+}
+
 // openTestAdmin starts a fake service on a Unix socket and returns a client that is connected to
 // it.
 func openTestAdmin(t *testing.T, callTimeout time.Duration) (*Client, *fakeAdminService) {
@@ -95,6 +126,21 @@ func TestRequestsAreEncoded(t *testing.T) {
 	if r.GetPageSize() != 5 || r.GetPageToken() != "here" || r.GetTier() != kvtierv1.Tier_TIER_RAM ||
 		r.GetNamespaceId()[0] != 9 {
 		t.Errorf("the service received %v, want the fields of the BlocksRequest", r)
+	}
+}
+
+func TestCallbacksMayBeNil(t *testing.T) {
+	t.Parallel()
+
+	a, _ := openTestAdmin(t, time.Minute)
+	if last, err := a.Drain(t.Context(), "a", PlanOptions{}, false /* dryRun */, nil); err != nil || last == nil {
+		t.Errorf("Drain = %v, %v; want the final status", last, err)
+	}
+	if v, err := a.Verify(t.Context(), nil, VerifyOptions{Scrub: true}, nil); err != nil || v.ScrubbedPages != 3 {
+		t.Errorf("Verify = %+v, %v; want 3 scrubbed pages", v, err)
+	}
+	if summary, err := a.RecordTrace(t.Context(), TraceOptions{}, nil); err != nil || summary.Requests != 1 {
+		t.Errorf("RecordTrace = %+v, %v; want 1 request", summary, err)
 	}
 }
 

@@ -51,7 +51,7 @@ func CopiedBytes(p *kvtierv1.PlanStatus) uint64 {
 // Drain migrates a node's sessions, offers its blocks to its peers, and removes it from
 // service. A drain that is done may have left blocks behind; see the record's RemainingBytes and Left.
 // It calls report with the proposal first and then with each status update, and returns
-// the final status. A dry run only reports the proposal.
+// the final status. A dry run only reports the proposal. report may be nil.
 //
 // A drained node that is running is drained again. If it has stopped cleanly, Drain reports nothing, and returns
 // neither a status nor an error.
@@ -64,6 +64,10 @@ func (c *Client) Drain(
 	dryRun bool,
 	report func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus),
 ) (last *kvtierv1.PlanStatus, err error) {
+	if report == nil {
+		report = func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {}
+	}
+
 	stream, err := c.service.DrainNode(ctx, &kvtierv1.DrainNodeRequest{Node: node, DryRun: dryRun, Options: o.encode()})
 	for err == nil {
 		var m *kvtierv1.DrainNodeResponse

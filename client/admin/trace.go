@@ -62,11 +62,16 @@ type TraceSummary struct {
 
 // RecordTrace calls write with each request that engines look up in the cluster, until a limit
 // is reached. It needs the operator role. With an error, the summary covers what was written.
+// write may be nil if the caller needs only the summary.
 func (c *Client) RecordTrace(
 	ctx context.Context,
 	o TraceOptions,
 	write func(*TraceRequest) error,
 ) (TraceSummary, error) {
+	if write == nil {
+		write = func(*TraceRequest) error { return nil }
+	}
+
 	// Cancelling closes the stream on every return, including a failed write.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -47,14 +47,17 @@ func (v *Verification) addDetails(lines []string) {
 }
 
 // Verify compares a node's claims in the directory with the blocks that it stores, and optionally
-// scrubs its pages. node is a node ID, or empty for the connected node. progress receives the
-// totals after each step. With an error, the result covers the steps that completed.
+// scrubs its pages. node is a node ID, or empty for the connected node. progress, which may be nil,
+// receives the totals after each step. With an error, the result covers the steps that completed.
 func (c *Client) Verify(
 	ctx context.Context,
 	node []byte,
 	o VerifyOptions,
 	progress func(Verification),
 ) (Verification, error) {
+	if progress == nil {
+		progress = func(Verification) {}
+	}
 	v := Verification{Details: []string{}}
 
 	// A node without quorum cannot check its claims, but its pages can still be scrubbed.

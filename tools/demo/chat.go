@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tools/harness/workload"
 )
 
@@ -238,6 +237,6 @@ func (l *chatLoad) migrate(ctx context.Context, c conversation) error {
 		To:                l.nodes[(c.node+1)%len(l.nodes)].Name,
 		MaxBytesPerSecond: int64(len(c.hashes)) * l.model.pageBytes / migrationSeconds,
 		Timeout:           migrationInterval - time.Second,
-	}, func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {})
+	}, nil)
 	return err
 }

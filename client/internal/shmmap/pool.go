@@ -18,28 +18,17 @@ const maxPoolBytes = 1 << 44
 // hostDevice is the device kind that is emulated in host memory and can be mapped directly.
 const hostDevice = "host"
 
-// PoolInfo describes the device and the geometry of a pool.
-type PoolInfo struct {
-	Device      string // "host" or "cuda"
-	Name        string // human-readable device name
-	UUID        []byte // nil if the device has none
-	ExtentBytes int64
-	MaxExtents  int
-	UnitBytes   int64 // slot alignment
-	// Memory is the whole range if the device is emulated in host memory. Only leased pages may be
-	// read. It is nil on a GPU, whose extents the engine imports by descriptor.
-	Memory []byte
-}
-
-// Offset returns the byte offset of a slot within the pool's address range.
-func (p *PoolInfo) Offset(s paging.Slot) int64 {
-	return int64(s.Extent%maxPoolExtents)*p.ExtentBytes + int64(s.Offset)
-}
+// PoolIndex returns the position of an extent in its pool's address range, counted in extents.
+func PoolIndex(id paging.ExtentID) int64 { return int64(id % maxPoolExtents) }
 
 // PoolRange is the address range into which a device pool, the memory of the node's HBM tier, is
 // mapped. Each extent has a fixed position in the range.
 type PoolRange struct {
-	PoolInfo
+	Arena  *kvtierv1.Arena // the node's description of the pool
+	Memory []byte          // the whole range; nil on a GPU
+
+	extentBytes int64
+	maxExtents  int
 
 	mu            sync.Mutex
 	memory        *shm.Range // nil on a GPU, and once it is freed
@@ -55,30 +44,25 @@ func NewPool(welcome *kvtierv1.Welcome) (*PoolRange, error) {
 		}
 
 		p := &PoolRange{
-			PoolInfo: PoolInfo{
-				Device:      arena.GetDevice(),
-				Name:        arena.GetDeviceName(),
-				UUID:        arena.GetDeviceUuid(),
-				ExtentBytes: int64(arena.GetExtentBytes()),
-				MaxExtents:  int(arena.GetMaxExtents()),
-				UnitBytes:   paging.UnitBytes,
-			},
+			Arena:       arena,
+			extentBytes: int64(arena.GetExtentBytes()),
+			maxExtents:  int(arena.GetMaxExtents()),
 		}
 
 		// The sizes come from the node and determine how much address space is reserved, so bound
 		// them.
-		sizeOK := p.ExtentBytes > 0 && p.ExtentBytes%paging.UnitBytes == 0
-		countOK := p.MaxExtents >= 1 && p.MaxExtents <= maxPoolExtents
-		if !sizeOK || !countOK || p.ExtentBytes > maxPoolBytes/int64(p.MaxExtents) {
+		sizeOK := p.extentBytes > 0 && p.extentBytes%paging.UnitBytes == 0
+		countOK := p.maxExtents >= 1 && p.maxExtents <= maxPoolExtents
+		if !sizeOK || !countOK || p.extentBytes > maxPoolBytes/int64(p.maxExtents) {
 			return nil, fmt.Errorf("unsupported device pool: %d extents of %d bytes: %w",
-				p.MaxExtents, p.ExtentBytes, paging.ErrIncompatible)
+				p.maxExtents, p.extentBytes, paging.ErrIncompatible)
 		}
 
 		// Only an emulated device's memory is mapped here. Reserving the whole range up front gives
 		// each extent a fixed address.
-		if p.Device == hostDevice {
+		if arena.GetDevice() == hostDevice {
 			var err error
-			if p.memory, err = shm.Reserve(int64(p.MaxExtents) * p.ExtentBytes); err != nil {
+			if p.memory, err = shm.Reserve(int64(p.maxExtents) * p.extentBytes); err != nil {
 				return nil, err
 			}
 			p.Memory = p.memory.Bytes()
@@ -90,10 +74,10 @@ func NewPool(welcome *kvtierv1.Welcome) (*PoolRange, error) {
 
 // add maps an extent at its index. On a GPU it only keeps the descriptor.
 func (p *PoolRange) add(m *Mapping, e *shm.Extent) (err error) {
-	index := int64(e.ID % maxPoolExtents)
-	if index >= int64(p.MaxExtents) || e.Bytes != p.ExtentBytes {
+	index := PoolIndex(e.ID)
+	if index >= int64(p.maxExtents) || e.Bytes != p.extentBytes {
 		return fmt.Errorf("extent %d of %d bytes does not fit a pool of %d extents of %d bytes: %w",
-			e.ID, e.Bytes, p.MaxExtents, p.ExtentBytes, paging.ErrInvalid)
+			e.ID, e.Bytes, p.maxExtents, p.extentBytes, paging.ErrInvalid)
 	}
 
 	if p.Memory == nil {
@@ -107,7 +91,7 @@ func (p *PoolRange) add(m *Mapping, e *shm.Extent) (err error) {
 	if p.closed {
 		return paging.ErrClosed
 	}
-	if m.mem, err = p.memory.MapReadOnly(index*p.ExtentBytes, e.FD, e.Bytes); err != nil {
+	if m.mem, err = p.memory.MapReadOnly(index*p.extentBytes, e.FD, e.Bytes); err != nil {
 		return err
 	}
 

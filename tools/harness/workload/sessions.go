@@ -183,7 +183,7 @@ func (c *SessionCluster) Migrate(ctx context.Context, session string, to int) (*
 	progress, err := c.Admin.MigrateSession(
 		ctx,
 		client.MigrateRequest{Session: session, To: harness.NodeName(to), Tier: c.Tier},
-		func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {},
+		nil,
 	)
 	if err != nil {
 		return nil, err
