@@ -35,6 +35,7 @@ nav:
       - guides/engines.md
       - guides/vllm.md
       - guides/sglang.md
+      - guides/write-a-client.md
       - guides/device-pool.md
       - guides/check-hits.md
       - guides/gpu-check.md

@@ -67,7 +67,7 @@ test-e2e-go-partial: build-invariants $(STUB_IF_AMD64) $(PYENV)/ready
 test-e2e-go: test-e2e-go-partial
 	@! .ci/lacking $@ | sed 's/^/INCOMPLETE: skipped the tests that need /' | grep .
 
-test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(NGINX)
+test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(PYPROTO)/ready $(NGINX)
 	$(PYTEST) -m e2e
 
 # Negative controls: inject bugs through a build overlay and check that the tests detect them.
