@@ -2,7 +2,7 @@
 
 A partial block holds the unfinished attention page and the recurrent states at a prompt's last hash
 boundary. It is stored as a leaf at the position of the page's last block. Its hash depends on its exact
-length, because a state is valid at one position only. See docs/design/vllm-connector.md.
+length, because a state is valid at one position only. ADR 38 has the reasons.
 """
 
 from __future__ import annotations

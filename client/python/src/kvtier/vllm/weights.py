@@ -2,7 +2,7 @@
 
 The tracker lives in the engine core's process, where the calls that can change weights alternate with
 scheduling. Those calls only mark the weights as unknown, since they may be unmapped or half written.
-The workers are asked just before the weights are next used. See docs/design/vllm-connector.md.
+The workers are asked just before the weights are next used. ADR 33 has the reasons.
 """
 
 from __future__ import annotations
