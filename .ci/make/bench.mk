@@ -20,7 +20,7 @@ bench-scale: ## Measure the metadata of a full-size node and of a 64-node direct
 RESULTS    ?= bin/results
 BENCHFLAGS ?=
 
-bench-record: build ## Run each benchmark of docs/benchmarks.md several times and keep the results
+bench-record: build ## Compare kvtier-bench with raw baselines several times, and keep the results
 	$(PYTHON) bench/scripts/record.py --json $(RESULTS)/kvtier.json $(BENCHFLAGS)
 
 bench-peers: build $(PEERS)/ready ## Compare with Redis, Mooncake Store and LMCache (installs 6 GB)
@@ -115,8 +115,7 @@ test-bench: $(shell .ci/list-suites bench) ## Run every published benchmark at a
 test-bench-record: build
 	$(RUN_TINY) bench BENCHFLAGS=--tiny
 	bin/kvtier-bench object-store --tiny
-	mkdir -p $(TINY) && bin/kvtier-bench trace | sed -n 1,200p >$(TINY)/conversation_trace.jsonl
-	$(RUN_TINY) bench-record KVTIER_TRACES=$(TINY) BENCHFLAGS='--runs 1 -- --tiny'
+	$(RUN_TINY) bench-record BENCHFLAGS='--runs 1 -- --tiny'
 
 test-bench-scale:
 	$(RUN_TINY) bench-scale SCALE=256

@@ -1,4 +1,4 @@
-"""Turn docs/benchmarks/*.json into plots, and into the tables of the two pages on benchmarks.
+"""Turn docs/benchmarks/*.json into plots, and into the tables of docs/benchmarks.md.
 
     make bench-plots
 
@@ -21,17 +21,15 @@ from cluster import cases
 from hicache import cases as sglang_cases
 from load import plots as load_plots
 from load import report as load_report
-from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from results import format_table
 
 DOCS = Path(os.environ.get("KVTIER_DOCS", Path(__file__).parents[2] / "docs"))  # the tests work on a copy
 RESULTS = DOCS / "benchmarks"
-PAGES = (DOCS / "benchmarks.md", DOCS / "benchmark-methods.md")
+PAGE = DOCS / "benchmarks.md"
 
 KVTIER_COLOR, OTHER_COLOR = "#2563eb", "#9ca3af"
 VERDICT_COLORS = {"win": KVTIER_COLOR, "tie": OTHER_COLOR, "loss": "#dc2626"}
-PLOTTED_PAGE_BYTES = 256 << 10
 GB = 1e9
 MIB = 1 << 20
 TIE = 0.03  # prefill that differs by less is within the spread of repeated runs
@@ -48,30 +46,29 @@ class Setup(NamedTuple):
     title: str
     model: str
     scenario: str
-    default_alternative: str | None  # the system with which the defaults are compared, if the row has kvtier's
     system: str | None = None  # of kvtier; by default, the best one that has run
 
 
 SETUPS = (
-    Setup("vLLM", "3 servers, round-robin", FULL, "round-robin", "mooncake-default"),
-    Setup("vLLM", "3 servers, round-robin", WINDOWED, "windowed", "mooncake-default"),
-    Setup("vLLM", "3 servers, round-robin", RECURRENT, "recurrent", "mooncake-default"),
-    Setup("vLLM", "3 servers, round-robin, tool loops", RECURRENT, "tool-loops-round-robin", "mooncake-default"),
-    Setup("vLLM", "3 servers, round-robin, disks", FULL, "round-robin-disks", None),
-    Setup("vLLM", "3 servers, sticky", FULL, "sticky", "simple"),
-    Setup("vLLM", "1 server", FULL, "one-server", "simple", "kvtier-ram"),
-    Setup("vLLM", "1 server, `--policy lru`", FULL, "one-server", None, "kvtier-lru"),
-    Setup("vLLM", "1 server, chat", FULL, "chat", "simple"),
-    Setup("vLLM", "1 server, beside a batch job", FULL, "batch-job", "simple"),
-    Setup("vLLM", "1 server, tool loops", RECURRENT, "tool-loops", "simple"),
-    Setup("vLLM", "1 server, full disks", FULL, "full-disks", "files"),
-    Setup("vLLM", "1 server, no more RAM than GPU cache", FULL, "small-ram", "simple"),
-    Setup("SGLang", "1 engine", FULL, "dense", "write_through"),
-    Setup("SGLang", "1 engine", WINDOWED, "windowed", "write_through"),
-    Setup("SGLang", "1 engine", RECURRENT, "recurrent", "write_through"),
-    Setup("SGLang", "1 engine, a disk", FULL, "disk", "write_through"),
-    Setup("SGLang", "2 engines, 1 server", FULL, "two-engines", "write_through"),
-    Setup("SGLang", "3 servers", FULL, "three-nodes", "write_through"),
+    Setup("vLLM", "3 servers, round-robin", FULL, "round-robin"),
+    Setup("vLLM", "3 servers, round-robin", WINDOWED, "windowed"),
+    Setup("vLLM", "3 servers, round-robin", RECURRENT, "recurrent"),
+    Setup("vLLM", "3 servers, round-robin, tool loops", RECURRENT, "tool-loops-round-robin"),
+    Setup("vLLM", "3 servers, round-robin, disks", FULL, "round-robin-disks"),
+    Setup("vLLM", "3 servers, sticky", FULL, "sticky"),
+    Setup("vLLM", "1 server", FULL, "one-server", "kvtier-ram"),
+    Setup("vLLM", "1 server, `--policy lru`", FULL, "one-server", "kvtier-lru"),
+    Setup("vLLM", "1 server, chat", FULL, "chat"),
+    Setup("vLLM", "1 server, beside a batch job", FULL, "batch-job"),
+    Setup("vLLM", "1 server, tool loops", RECURRENT, "tool-loops"),
+    Setup("vLLM", "1 server, full disks", FULL, "full-disks"),
+    Setup("vLLM", "1 server, no more RAM than GPU cache", FULL, "small-ram"),
+    Setup("SGLang", "1 engine", FULL, "dense"),
+    Setup("SGLang", "1 engine", WINDOWED, "windowed"),
+    Setup("SGLang", "1 engine", RECURRENT, "recurrent"),
+    Setup("SGLang", "1 engine, a disk", FULL, "disk"),
+    Setup("SGLang", "2 engines, 1 server", FULL, "two-engines"),
+    Setup("SGLang", "3 servers", FULL, "three-nodes"),
 )
 
 # The columns of the tables of prefill: each scenario's heading.
@@ -92,15 +89,9 @@ ONE_SERVER = {
     "full-disks": "Full disks",
 }
 SGLANG_ALONE = {"dense": "Full attention", "windowed": "Windowed", "recurrent": "Recurrent", "disk": "With a disk"}
-SGLANG_POOLED = {"two-engines": "2 engines, 1 server", "three-nodes": "3 servers"}
 
-# The events of `make bench-sessions`. An event's last handling is the one that the guides recommend.
-EVENTS = {
-    "hot-spot": ("hash", "nothing", "rebalance"),
-    "scale-out": ("hash", "nothing", "rebalance"),
-    "rolling-restart": ("hash", "nothing", "drain", "drain-rebalance"),
-    "scale-in": ("hash", "nothing", "drain"),
-}
+# The events of `make bench-sessions`, each with the handling that the guides recommend.
+EVENTS = {"hot-spot": "rebalance", "scale-out": "rebalance", "rolling-restart": "drain-rebalance", "scale-in": "drain"}
 HANDLINGS = {
     "hash": "consistent hashing",
     "nothing": "doing nothing",
@@ -113,24 +104,9 @@ SESSIONS_PAGE_BYTES = 4096
 Measure = Callable[[Result], float]  # of one run
 
 
-def prefill_over_minimum(run: Result) -> float:
-    return run["prefill_tokens"] / run["minimum_tokens"]
-
-
-def peer_pages(run: Result) -> float:
-    return run["peer_pages"] / run["requests"]
-
-
-BALANCER_FIGURES: dict[str, Measure] = {
-    "Prefill over the minimum": prefill_over_minimum,
-    "Disk writes per saved block": lambda run: run["written_pages"] / run["saved_pages"],
-    "Pages from peers per request": peer_pages,
-}
 EVENT_FIGURES: dict[str, Measure] = {
     "Busiest server's share": lambda run: max(run["requests_by_server"]) / sum(run["requests_by_server"]),
-    "Prefill over the minimum": prefill_over_minimum,
-    "Next turn's recomputed blocks": lambda run: run["recomputed_blocks"] / run["returned"],
-    "Pages from peers per request": peer_pages,
+    "Prefill": lambda run: run["prefill_tokens"] / run["minimum_tokens"],
 }
 
 VLLM_MODES = {
@@ -213,28 +189,20 @@ class Results:
         self.systems = {system["system"]: system for group in self.peers["groups"].values() for system in group}
 
     def values(self, command: str, key: str) -> list[float]:
-        """Return a field of each run of a command. Dots in key select nested fields."""
-        values = self.kvtier["runs"][command]
-        for name in key.split("."):
-            values = [value[name] for value in values]
-        return values
+        """Return a field of each run of a command."""
+        return [run[key] for run in self.kvtier["runs"][command]]
 
     def ratios(self, row: Comparison) -> list[float]:
         """Return kvtier's throughput relative to the baseline in each run."""
         pairs = zip(self.values(row.command, row.key), self.values(row.command, row.baseline_key), strict=True)
         return [ours / baseline for ours, baseline in pairs]
 
-    def rates(self, system: str, operation: str, page_bytes: int = PLOTTED_PAGE_BYTES) -> list[float]:
+    def rates(self, system: str, operation: str, page_bytes: int) -> list[float]:
         """Return a system's samples in GB/s, or an empty list if the operation was not measured."""
         for transfer in self.systems[system]["transfers"]:
             if (transfer["operation"], transfer["page_bytes"]) == (operation, page_bytes):
                 return [rate / GB for rate in transfer["bytes_per_s"]]
         return []
-
-    def hit_rates(self, policy: str, key: str = "hit") -> dict[int, float]:
-        """Return a policy's simulated hit rates by capacity."""
-        runs = (runs[0] for command, runs in self.kvtier["runs"].items() if f"--policy {policy} " in command)
-        return {run["capacity"]: run[key] for run in runs}
 
     def session_figures(self, scenario: str, handling: str, figure: Callable[[Result], float]) -> dict[int, float]:
         """Return a figure of a case of `make bench-sessions`, for each window in which it has run."""
@@ -251,9 +219,6 @@ class Score(NamedTuple):
     alternative: str  # the title of the best one
     ratios: list[float]  # of each side's best configuration
     note: str  # kvtier's best configuration, unless that is its default
-    default_alternative: str
-    default_ratios: list[float]
-    build: str  # of kvtier
 
 
 def score(replays: Replays, setup: Setup) -> Score | None:
@@ -271,15 +236,11 @@ def score(replays: Replays, setup: Setup) -> Score | None:
         return None
     alternative = max(comparable, key=lambda system: statistics.median(by_alternative[system]))
 
-    default = setup.default_alternative
     return Score(
         setup=setup,
         alternative=replays.titles[alternative],
         ratios=by_alternative[alternative],
         note=replays.titles[best].removeprefix("kvtier") if best != ours[0] else "",
-        default_alternative=replays.titles[default] if default else "",
-        default_ratios=replays.ratios(setup.scenario, ours[0], default) if default else [],
-        build=replays.runs(setup.scenario, best)[0]["conditions"]["kvtier"],
     )
 
 
@@ -313,12 +274,8 @@ def conditions_text(r: Results) -> str:
         f"Measured on {machine['date']} with build `{machine['kvtier']}`, on {machine['cpus']} CPUs ({machine['cpu']})"
         f" and {machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\n"
         f"The load average at the start was {machine['load_average']:.1f}.\n"
-        f"Ranges of `kvtier-bench` cover at least {len(r.kvtier['runs']['local'])} runs."
+        f"Ranges of `kvtier-bench` cover at least {len(r.kvtier['runs']['commit'])} runs."
     )
-
-
-def format_median(values: Sequence[float], digits: int = 2) -> str:
-    return f"{statistics.median(values):,.{digits}f}" if values else "not run"
 
 
 def format_runs(values: Sequence[float]) -> str:
@@ -326,7 +283,7 @@ def format_runs(values: Sequence[float]) -> str:
     if not values:
         return "not run"
     incomplete = f"; {len(values)} of {len(cases.WINDOWS)} runs" if len(values) < len(cases.WINDOWS) else ""
-    return f"{format_median(values)} ({format_range(values, 2)}{incomplete})"
+    return f"{statistics.median(values):.2f} ({format_range(values, 2)}{incomplete})"
 
 
 def format_verdict(ratios: Sequence[float]) -> str:
@@ -341,20 +298,10 @@ def scoreboard_table(r: Results) -> str:
             s.alternative,
             format_runs(s.ratios),
             format_verdict(s.ratios),
-            f"`{s.build}`",
         )
         for s in scoreboard(r)
     ]
-    return format_table(("Setup", "Model", "Best alternative", "Relative prefill", "Verdict", "Build"), rows)
-
-
-def defaults_table(r: Results) -> str:
-    rows = [
-        (f"{s.setup.engine}, {s.setup.title}", s.setup.model, s.default_alternative, format_runs(s.default_ratios))
-        for s in scoreboard(r)
-        if s.default_ratios
-    ]
-    return format_table(("Setup", "Model", "Alternative", "Relative prefill"), rows)
+    return format_table(("Setup", "Model", "Best alternative", "Relative prefill", "Verdict"), rows)
 
 
 def replay_conditions_text(replays: Replays) -> str:
@@ -375,31 +322,17 @@ def replay_conditions_text(replays: Replays) -> str:
     )
 
 
-def systems_table(replays: Replays, title: str, columns: dict[str, str], cell: Callable[[str, str], str]) -> str:
-    """Format a cell for each scenario and system that has run. Empty rows and columns are left out."""
-    scenarios = [name for name in columns if any(replays.runs(name, system) for system in replays.titles)]
-    rows = [
-        (heading, *(cell(name, system) if replays.runs(name, system) else "" for name in scenarios))
-        for system, heading in replays.titles.items()
-    ]
-    return format_table((title, *(columns[name] for name in scenarios)), [row for row in rows if any(row[1:])])
-
-
 def prefill_table(replays: Replays, columns: dict[str, str]) -> str:
-    def cell(scenario: str, system: str) -> str:
-        return format_runs(list(replays.prefill(scenario, system).values()))
-
-    return systems_table(replays, "Prefill over the minimum", columns, cell)
-
-
-def bytes_table(replays: Replays, columns: dict[str, str], title: str, *keys: str) -> str:
-    """Format the medians of sizes, in MiB. A cell leaves out those that its system does not report."""
+    """Format the prefill of each scenario and system that has run. Empty rows and columns are left out."""
 
     def cell(scenario: str, system: str) -> str:
-        sizes = [[(run.get(key) or 0) / MIB for run in replays.runs(scenario, system)] for key in keys]
-        return " + ".join(format_median(each, 0) for each in sizes if any(each))
+        prefill = replays.prefill(scenario, system)
+        return format_runs(list(prefill.values())) if prefill else ""
 
-    return systems_table(replays, title, columns, cell)
+    scenarios = [name for name in columns if any(replays.runs(name, system) for system in replays.titles)]
+    rows = [(heading, *(cell(name, system) for name in scenarios)) for system, heading in replays.titles.items()]
+    header = ("Prefill over the minimum", *(columns[name] for name in scenarios))
+    return format_table(header, [row for row in rows if any(row[1:])])
 
 
 def divide_by_window(dividends: Mapping[int, float], divisors: Mapping[int, float]) -> list[float]:
@@ -420,37 +353,12 @@ def sessions_conditions_text(r: Results) -> str:
     )
 
 
-def session_cells(r: Results, scenario: str, handling: str, figures: Iterable[Measure]) -> list[str]:
-    return [format_runs(list(r.session_figures(scenario, handling, figure).values())) for figure in figures]
-
-
 def session_ratios(r: Results, scenario: str, handling: str, baseline: str, figure: Measure) -> list[float]:
     return divide_by_window(*(r.session_figures(scenario, each, figure) for each in (handling, baseline)))
 
 
-def session_ids_table(r: Results) -> str:
-    def rows(scenario: str, title: str) -> list[tuple[str, ...]]:
-        ratio = format_runs(session_ratios(r, scenario, "ids", "no-ids", prefill_over_minimum))
-        return [
-            (f"{title}, without IDs", *session_cells(r, scenario, "no-ids", BALANCER_FIGURES.values()), ""),
-            (f"{title}, with IDs", *session_cells(r, scenario, "ids", BALANCER_FIGURES.values()), ratio),
-        ]
-
-    header = ("Round-robin", *BALANCER_FIGURES, "Prefill over that without IDs")
-    return format_table(header, rows("round-robin", "RAM only") + rows("large-disks", "Large disks"))
-
-
 def event_title(event: str, handling: str) -> str:
     return f"{event.capitalize()}: {HANDLINGS[handling]}"
-
-
-def events_table(r: Results) -> str:
-    rows = [
-        (event_title(event, handling), *session_cells(r, event, handling, EVENT_FIGURES.values()))
-        for event, handlings in EVENTS.items()
-        for handling in handlings
-    ]
-    return format_table(("", *EVENT_FIGURES), rows)
 
 
 def event_verdicts_table(r: Results) -> str:
@@ -459,10 +367,8 @@ def event_verdicts_table(r: Results) -> str:
         cells = (f"{format_runs(each)} {format_verdict(each)}".strip() for each in ratios)
         return event_title(event, handling), HANDLINGS[baseline].capitalize(), *cells
 
-    rows = [
-        row(event, handlings[-1], baseline) for event, handlings in EVENTS.items() for baseline in ("nothing", "hash")
-    ]
-    return format_table(("Over the baseline's", "Baseline", *EVENT_FIGURES), rows)
+    rows = [row(event, handling, baseline) for event, handling in EVENTS.items() for baseline in ("nothing", "hash")]
+    return format_table(("Event and action", "Compared with", *EVENT_FIGURES), rows)
 
 
 def vllm_table(r: Results) -> str:
@@ -508,162 +414,26 @@ def baselines_table(r: Results) -> str:
     return format_table(("Measurement", "`kvtier-bench`", "GB/s", "Baseline, GB/s", "Ratio"), rows)
 
 
-def latency_table(r: Results) -> str:
-    def value_range(command: str, key: str, digits: int = 0) -> str:
-        return format_range(r.values(command, key), digits)
-
-    rows = (
-        (
-            "Fetch 64 pages of 64 KiB, no byte read, p50",
-            f"{value_range('local', 'fetch64_us.p50')} µs",
-            f"{value_range('local', 'empty_call_us.p50')} µs for an empty call",
-        ),
-        ("The same, copying every byte, p50", f"{value_range('local', 'fetch_copy64_us.p50')} µs", ""),
-        (
-            "Longest append gap in a migration, p99",
-            f"{value_range('migrate', 'pause_ms')} ms",
-            f"{value_range('migrate', 'calm_ms')} ms without one",
-        ),
-        ("Write amplification, first fill, 32 KiB pages", value_range("disk", "write_amplification", 2), ""),
-    )
-    return format_table(("Measurement", "Result", "Baseline"), rows)
-
-
-def replay_text(r: Results) -> str:
-    (run,) = next(runs for command, runs in r.kvtier["runs"].items() if command.startswith("replay"))
-    return (
-        f"A real node with 32 MiB of RAM and 4 KiB pages hit {run['hit']:.1%} of the blocks, "
-        f"against {run['best_hit']:.1%}\nfor an unlimited cache."
-    )
-
-
-def summary_table(r: Results) -> str:
-    def rates(operation: str, *systems: str) -> str:
-        """Return the range of the medians of a product's modes."""
-        return format_range((statistics.median(r.rates(system, operation)) for system in systems), 1)
-
-    def versus_peers(operation: str, system: str) -> tuple[str, str]:
-        return (
-            f"{rates(operation, system)} GB/s",
-            f"Mooncake {rates(operation, 'mooncake-daemon', 'mooncake-in-process')}, "
-            f"LMCache {rates(operation, 'lmcache-in-process')}, Redis {rates(operation, 'redis-unix')}",
-        )
-
-    def versus_baseline(title: str, baseline: str) -> tuple[str, str]:
-        row = next(row for row in COMPARISONS if row.title == title)
-        return (
-            f"{format_range(r.values(row.command, row.key), 1, GB)} GB/s",
-            f"kvtier is {format_range(r.ratios(row), 2)}× as fast as {baseline}",
-        )
-
-    blocks = 5859
-    rows = (
-        ("Local get from Python, 256 KiB pages, every byte copied", *versus_peers("get", "kvtier")),
-        (
-            "Local put from Python, 256 KiB pages, through staging, as in the vLLM connector and the SGLang linker",
-            *versus_peers("put", "kvtier"),
-        ),
-        (
-            "The same from a registered buffer, which only the vLLM offloading tier uses",
-            *versus_peers("put", "kvtier-registered"),
-        ),
-        ("Fetch from disk, 32 KiB pages, Go client", *versus_baseline("Fetch from disk, 32 KiB", "an `O_DIRECT` read")),
-        ("Node to node with TLS, loopback, 2 connections", *versus_baseline("Node to node, TLS", "plain `crypto/tls`")),
-        (
-            f"Simulated hit rate on a conversation trace, {blocks:,} blocks",
-            f"{r.hit_rates('default')[blocks]:.1%}",
-            f"LRU {r.hit_rates('lru')[blocks]:.1%}, optimum {r.hit_rates('default', 'best_hit')[blocks]:.1%}",
-        ),
-    )
-    return format_table(("Measurement", "kvtier", "Baseline"), rows)
-
-
 TABLES: dict[str, Callable[[Results], str]] = {
     "scoreboard": scoreboard_table,
-    "defaults": defaults_table,
     "cluster_conditions": lambda r: replay_conditions_text(r.cluster),
     "three_servers": lambda r: prefill_table(r.cluster, THREE_SERVERS),
     "one_server": lambda r: prefill_table(r.cluster, ONE_SERVER),
-    "memory": lambda r: bytes_table(r.cluster, THREE_SERVERS, "Pages held at the end, MiB", "held_bytes"),
     "conditions": conditions_text,
     "sglang_conditions": lambda r: replay_conditions_text(r.sglang),
     "sglang_alone": lambda r: prefill_table(r.sglang, SGLANG_ALONE),
-    "sglang_pooled": lambda r: prefill_table(r.sglang, SGLANG_POOLED),
-    "sglang_saved": lambda r: bytes_table(r.sglang, SGLANG_ALONE, "Saved, MiB", "saved_bytes"),
-    "sglang_memory": lambda r: bytes_table(
-        r.sglang, SGLANG_ALONE | SGLANG_POOLED, "Pages in RAM + on disk, MiB", "ram_bytes", "disk_bytes"
-    ),
     "agents_conditions": lambda r: load_report.conditions_text(r.load, of_agents=True),
     "load_agents": lambda r: load_report.agents_table(r.load),
-    "load_stages": lambda r: load_report.stages_table(r.load),
     "load_conditions": lambda r: load_report.conditions_text(r.load, of_agents=False),
-    "load_hits": lambda r: load_report.hits_table(r.load),
     "sessions_conditions": sessions_conditions_text,
-    "session_ids": session_ids_table,
-    "events": events_table,
     "event_verdicts": event_verdicts_table,
     "vllm": vllm_table,
     "peers": peers_table,
     "baselines": baselines_table,
-    "latency": latency_table,
-    "replay": replay_text,
-    "summary": summary_table,
 }
 
 
 # Plots.
-
-
-def draw_bars(axes: Axes, title: str, samples: dict[str, list[float]], digits: int, all_kvtier: bool = False) -> None:
-    """Draw each median as a bar, with a line from the lowest to the highest sample."""
-    for position, (name, values) in enumerate(samples.items()):
-        if not values:
-            continue
-        median = statistics.median(values)
-        axes.barh(position, median, color=KVTIER_COLOR if all_kvtier or "kvtier" in name else OTHER_COLOR)
-        axes.hlines(position, min(values), max(values), color="black", linewidth=1)
-        label = f"{median:.{digits}f}"
-        axes.annotate(label, (max(values), position), xytext=(4, 0), textcoords="offset points", va="center")
-
-    axes.set_yticks(range(len(samples)), list(samples))
-    axes.set_ylim(len(samples) - 0.5, -0.5)
-    axes.set_title(title, loc="left", fontsize=10)
-    axes.margins(x=0.15)
-
-
-def plot_peers(r: Results) -> Figure:
-    groups = r.peers["groups"]
-    heights = [len(group) for group in groups.values()]
-    figure, rows = plt.subplots(len(groups), 3, figsize=(10, 5.5), sharey="row", height_ratios=heights)
-    for (group, systems), (put, get, lookup) in zip(groups.items(), rows, strict=True):
-        names = [system["system"] for system in systems]
-        draw_bars(put, "Put, 256 KiB pages, GB/s", {name: r.rates(name, "put") for name in names}, 1)
-        draw_bars(get, "Get, 256 KiB pages, GB/s", {name: r.rates(name, "get") for name in names}, 1)
-        millis = {name: [micros / 1000 for micros in r.systems[name]["lookup512_us"]] for name in names}
-        draw_bars(lookup, "Lookup, ms (lower is better)", millis, 2)
-        put.set_ylabel(group, fontweight="bold")
-    return figure
-
-
-def plot_baselines(r: Results) -> Figure:
-    figure, axes = plt.subplots(figsize=(8, 3.0))
-    ratios = {row.title: r.ratios(row) for row in COMPARISONS}
-    draw_bars(axes, "Throughput relative to the baseline (higher is better)", ratios, 2, all_kvtier=True)
-    axes.axvline(1, color=OTHER_COLOR, linestyle=":", zorder=0)
-    return figure
-
-
-def plot_hit_rate(r: Results) -> Figure:
-    figure, axes = plt.subplots(figsize=(8, 3.4))
-    for label, rates, color, style in (
-        ("Offline optimum", r.hit_rates("default", "best_hit"), "black", ":"),
-        ("kvtier's default policy", r.hit_rates("default"), KVTIER_COLOR, "-"),
-        ("LRU, tail first", r.hit_rates("lru"), OTHER_COLOR, "-"),
-    ):
-        axes.plot(list(rates), [100 * rate for rate in rates.values()], style, color=color, marker="o", label=label)
-    axes.set(xscale="log", xlabel="Capacity in blocks of 512 tokens", ylabel="Block hit rate, %", ylim=(0, None))
-    axes.legend(frameon=False)
-    return figure
 
 
 def plot_scoreboard(r: Results) -> Figure:
@@ -693,9 +463,6 @@ def plot_scoreboard(r: Results) -> Figure:
     return figure
 
 
-PLOTS = {"scoreboard": plot_scoreboard, "peers": plot_peers, "baselines": plot_baselines, "hit-rate": plot_hit_rate}
-
-
 def main() -> None:
     results = Results()
     scored = [each.setup for each in scoreboard(results)]
@@ -704,15 +471,13 @@ def main() -> None:
             print(f'the scoreboard lacks "{setup.engine}, {setup.title}": run {setup.scenario}/*', file=sys.stderr)
 
     plt.rcParams.update({"axes.spines.top": False, "axes.spines.right": False, "figure.constrained_layout.use": True})
-    for name, plot in PLOTS.items():
-        plot(results).savefig(RESULTS / f"{name}.png", dpi=110)
+    plot_scoreboard(results).savefig(RESULTS / "scoreboard.png", dpi=110)
     load_plots.draw(results.load, RESULTS)
 
     def render_table(marker: re.Match[str]) -> str:
         return f"<!-- results: {marker[1]} -->\n\n{TABLES[marker[1]](results)}\n\n<!-- end -->"
 
-    for page in PAGES:
-        page.write_text(re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", render_table, page.read_text(), flags=re.S))
+    PAGE.write_text(re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", render_table, PAGE.read_text(), flags=re.S))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Run the `kvtier-bench` commands of docs/benchmarks.md and collect their JSON output.
 
-    KVTIER_TRACES=DIRECTORY make bench-record
+    make bench-record
 
 The benchmarks take turns, so that a busy moment does not affect all runs of one of them.
 """
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -18,10 +17,7 @@ import results
 
 TIMEOUT_SECONDS = 600
 
-TRACE = "conversation_trace.jsonl"  # in KVTIER_TRACES
-
-TIMED_COMMANDS = (
-    "local",
+COMMANDS = (
     "commit",
     "remote",
     "remote --tls",
@@ -32,34 +28,20 @@ TIMED_COMMANDS = (
     "nvme",
 )
 
-# These count hits or bytes, so one run is enough.
-UNTIMED_COMMANDS = (
-    f"replay --trace {TRACE} --block-bytes 4KiB --ram 32MiB --nvme 0",
-    *(
-        f"policy --trace {TRACE} --policy {policy} --capacity {blocks}"
-        for policy in ("default", "lru")
-        for blocks in (1000, 3000, 5859, 10000, 30000, 100000)
-    ),
-)
-
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary, beside kvtier-bench")
-    parser.add_argument("--runs", type=int, default=5, help="runs of each timed benchmark")
+    parser.add_argument("--runs", type=int, default=5, help="runs of each benchmark")
     parser.add_argument("--json", type=Path, required=True, help="file for the results")
     parser.add_argument("flags", nargs="*", help="further flags for kvtier-bench, after --")
     args = parser.parse_args()
 
-    trace = Path(os.environ.get("KVTIER_TRACES", ""), TRACE)
-    if not trace.is_file():
-        parser.error(f"set KVTIER_TRACES to a directory with {TRACE}; see docs/guides/traces.md")
-
     result = {"conditions": results.conditions(args.kvtier), "runs": {}}
-    commands = UNTIMED_COMMANDS + TIMED_COMMANDS * args.runs
+    commands = COMMANDS * args.runs
     for number, command in enumerate(commands, 1):
         print(f"[{number}/{len(commands)}] kvtier-bench {command}", file=sys.stderr)
-        words = [str(trace) if word == TRACE else word for word in command.split()] + args.flags
+        words = command.split() + args.flags
         output = subprocess.check_output([f"{args.kvtier}-bench", *words, "-o=json"], timeout=TIMEOUT_SECONDS)
         result["runs"].setdefault(command, []).append(json.loads(output))
         results.write(args.json, result)  # keep partial results if the run is interrupted
