@@ -29,34 +29,41 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Quick start: quickstart.md
-  - troubleshooting.md
-  - Guides:
-      - guides/run.md
-      - guides/engines.md
+  - Run a pilot:
+      - 1. Install: guides/install.md
+      - 2. One server: guides/run.md
+      - 3. A cluster: guides/cluster.md
+      - 4. Routing: guides/session-routing.md
+      - 5. Kubernetes: guides/kubernetes.md
+      - 6. Operations: guides/operations.md
+  - Check and troubleshoot:
+      - guides/gpu-check.md
+      - guides/check-hits.md
+      - guides/measure.md
+      - troubleshooting.md
+  - Engines:
       - guides/vllm.md
       - guides/sglang.md
-      - guides/write-a-client.md
-      - guides/device-pool.md
-      - guides/check-hits.md
-      - guides/gpu-check.md
-      - guides/sessions.md
-      - guides/failover.md
-      - guides/cluster.md
-      - guides/networks.md
-      - guides/object-store.md
-      - guides/operations.md
+      - guides/engines.md
+      - guides/serving-stacks.md
+  - More guides:
       - guides/monitoring.md
       - guides/console.md
       - guides/disks.md
-      - guides/session-routing.md
+      - guides/networks.md
+      - guides/sessions.md
       - guides/hints.md
       - guides/prompt-caching.md
+  - For developers:
+      - guides/write-a-client.md
+      - guides/device-pool.md
       - guides/routers.md
-      - guides/kubernetes.md
-      - guides/serving-stacks.md
-      - guides/measure.md
-      - guides/capacity.md
-      - guides/traces.md
+  - Experimental:
+      - Object store: guides/object-store.md
+      - guides/rdma.md
+      - Capacity planner: guides/capacity.md
+      - guides/lmcache.md
+      - guides/transformers.md
   - Benchmarks:
       - Results: benchmarks.md
       - Methods: benchmark-methods.md
@@ -77,7 +84,6 @@ nav:
       - reference/compatibility.md
       - reference/engines.md
       - reference/formats.md
-      - reference/object-store.md
       - reference/models.md
       - reference/vllm.md
       - reference/sglang.md
