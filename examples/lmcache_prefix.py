@@ -3,7 +3,7 @@
     kvtier serve &
     python examples/lmcache_prefix.py
 
-Run it twice: the second run finds the chunks stored by the first. See docs/guides/engines.md for using the
+Run it twice: the second run finds the chunks stored by the first. See docs/guides/lmcache.md for using the
 same plugin with the LMCache server.
 """
 

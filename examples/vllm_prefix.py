@@ -1,6 +1,6 @@
 """Reuse a cached prefix with vLLM's offline engine.
 
-Tested on CPU only; see docs/guides/engines.md for GPUs.
+Tested on CPU only; see docs/guides/vllm.md for GPUs.
 
     kvtier serve &
     python examples/vllm_prefix.py

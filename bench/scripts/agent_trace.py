@@ -2,7 +2,7 @@
 
     python3 bench/scripts/agent_trace.py CLONE "$KVTIER_TRACES"
 
-It writes nothing unless the result has the published digest. See docs/guides/traces.md.
+It writes nothing unless the result has the published digest. See docs/benchmark-methods.md.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ type TraceOptions struct {
 }
 
 // TraceRequest is one recorded request. Its JSON form is a line in the trace format published by
-// kvcache-ai/Mooncake, with more fields; see docs/guides/traces.md.
+// kvcache-ai/Mooncake, with more fields; see docs/guides/capacity.md.
 type TraceRequest struct {
 	Timestamp   uint32   `json:"timestamp"` // ms since the start
 	InputTokens uint64   `json:"input_length"`

@@ -114,7 +114,7 @@ func PublicTrace(t testing.TB, name string) string {
 	t.Helper()
 	dir := os.Getenv("KVTIER_TRACES")
 	if dir == "" {
-		t.Skipf("KVTIER_TRACES is unset; set it to a directory with %s (see docs/guides/traces.md)", name)
+		t.Skipf("KVTIER_TRACES is unset; set it to a directory with %s (see docs/benchmark-methods.md)", name)
 	}
 	if filepath.IsAbs(dir) {
 		return filepath.Join(dir, name)

@@ -19,10 +19,12 @@ import (
 // guideServers run the guides' nodes a, b and c.
 var guideServers = []string{"gpu-1", "gpu-2", "gpu-3"}
 
-// forGuideSite replaces what the simulated servers do not have: the guides' network, their sizes and a log directory.
+// forGuideSite replaces what the simulated servers do not have: the guides' network, their sizes, their drives and
+// a log directory.
 var forGuideSite = strings.NewReplacer(
 	"10.0.0.", "10.77.0.",
-	"--ram 16GiB --nvme 200GiB", "--ram 128MiB --nvme 64MiB",
+	"--ram 512GiB --nvme 7TB", "--ram 128MiB --nvme 64MiB",
+	"/mnt/nvme", "/var/lib/nvme",
 	"/var/log/nginx", "/run",
 )
 

@@ -161,10 +161,10 @@ var dockerMount = regexp.MustCompile(`docker run -v ([^:]+):([^: ]+):?(\S*)`)
 
 // checkRootContainer attacks a node as root in the container of a chat engine, which has Docker's capabilities.
 func (s *runbookSite) checkRootContainer() {
-	guide, err := os.ReadFile("../../docs/guides/engines.md")
+	guide, err := os.ReadFile("../../docs/guides/install.md")
 	mount := dockerMount.FindSubmatch(guide)
 	if mount == nil {
-		s.t.Fatalf("the engine guide has no Docker recipe: %v", err)
+		s.t.Fatalf("the installation guide has no Docker recipe: %v", err)
 	}
 
 	ctx, hashes := s.t.Context(), []paging.BlockHash{{7}, {8}}

@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// Recording holds the further fields of a line that "kvtier trace record" has written; see docs/guides/traces.md.
+// Recording holds the further fields of a line that "kvtier trace record" has written; see docs/guides/capacity.md.
 type Recording struct {
 	Node         int        `json:"node"`
 	Nodes        int        `json:"nodes"`

@@ -11,8 +11,8 @@ import (
 // their growing history with every turn.
 //
 // The parameters of Chat and Agent are rounded from public traces, and then adjusted until LRU's
-// hit rates match; docs/guides/traces.md has the figures. Never adjust them in favour of a
-// policy, because the workloads are used to judge policies.
+// hit rates match. Never adjust them in favour of a policy, because the workloads are used to
+// judge policies.
 type Workload struct {
 	Conversations int
 	ArrivalMS     int64 // mean time between the starts of conversations, at least 1

@@ -111,15 +111,14 @@ def convert(clone: Path) -> subprocess.CompletedProcess[str]:
 def test_public_sessions_give_the_documented_digest(tmp_path: Path) -> None:
     archive = Path(os.environ.get("KVTIER_TRACES", tmp_path), "agent_sessions.tar.xz")
     if not archive.is_file():
-        pytest.skip(f"needs {archive.name} in KVTIER_TRACES; see docs/guides/traces.md")
+        pytest.skip(f"needs {archive.name} in KVTIER_TRACES; see docs/benchmark-methods.md")
     subprocess.run([sys.executable, "-m", "tarfile", "--extract", archive, tmp_path], check=True)
 
     result = convert(tmp_path)
 
     assert result.returncode == 0, result.stderr
     digest = hashlib.sha256(gzip.decompress((tmp_path / "out/agent_trace.jsonl.gz").read_bytes())).hexdigest()
-    for page in ("benchmark-methods.md", "guides/traces.md"):
-        assert digest in (ROOT / "docs" / page).read_text()
+    assert digest in (ROOT / "docs/benchmark-methods.md").read_text()
 
 
 @pytest.mark.parametrize(("missing", "message"), [(0, "the trace has SHA-256"), (1, "trace_0003.json")])

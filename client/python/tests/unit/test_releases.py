@@ -21,7 +21,7 @@ def test_extras_select_the_supported_releases(engine: releases.Releases) -> None
 
 
 def test_guide_installs_a_supported_vllm() -> None:
-    assert "'./client/python[vllm]'" in (ROOT / "docs/guides/engines.md").read_text()
+    assert "'./client/python[vllm]'" in (ROOT / "docs/guides/install.md").read_text()
 
 
 NEWEST = releases.format_version(releases.VLLM.newest)

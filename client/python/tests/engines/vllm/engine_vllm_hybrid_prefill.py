@@ -127,7 +127,7 @@ class Replay:
 
 @pytest.fixture
 def replay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Replay:
-    assert "KVTIER_TRACES" in os.environ, "needs the public traces; see docs/guides/traces.md"
+    assert "KVTIER_TRACES" in os.environ, "needs the public traces; see docs/benchmark-methods.md"
     monkeypatch.setattr(simple_cpu_offload_connector, "SimpleCPUOffloadWorker", _InstantCopies)
     monkeypatch.setattr("kvtier._integration.saver._RESERVE_TIMEOUT", 60)  # a busy machine must not skip saves
     hf.LlamaConfig(architectures=["LlamaForCausalLM"], max_position_embeddings=MAX_TOKENS).save_pretrained(tmp_path)
