@@ -217,7 +217,7 @@ func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 		for range 8 {
 			_ = s.fillTenant("b", 64<<10)
 		}
-		if u := s.Usage(); !u.Degraded || !strings.Contains(u.Reason, `leases or reserves of tenant "a"`) {
+		if u := s.Usage(); !u.Degraded || !strings.Contains(u.Reason, `leases of tenant "a"`) {
 			t.Errorf("usage = %+v, want degraded with a reason that names tenant a", u)
 		}
 
