@@ -298,6 +298,22 @@ func (c *Config) DiskPaths() (paths []string) {
 	return paths
 }
 
+// WithAbsoluteDirs returns c with directories that are valid in any working directory.
+func (c Config) WithAbsoluteDirs() Config {
+	absolute := func(dir string) string {
+		if path, err := filepath.Abs(dir); err == nil && dir != "" {
+			return path
+		}
+		return dir
+	}
+
+	c.Dir, c.NVMeDirs = absolute(c.Dir), slices.Clone(c.NVMeDirs)
+	for i, dir := range c.NVMeDirs {
+		c.NVMeDirs[i] = absolute(dir)
+	}
+	return c
+}
+
 // TotalDiskBytes returns the size of the NVMe tier over all disks.
 func (c *Config) TotalDiskBytes() units.Size { return c.NVMeBytes * units.Size(len(c.DiskPaths())) }
 

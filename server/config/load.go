@@ -27,6 +27,9 @@ const (
 	originFile    = "file"
 	originEnv     = "env"
 	originFlag    = "flag"
+
+	// OriginRunning marks a value from Loader.Running.
+	OriginRunning = "running node"
 )
 
 const envPrefix = "KVTIER_"
@@ -52,6 +55,9 @@ type Loader struct {
 	File  string         // optional
 	Env   []string       // in the format of os.Environ
 	Flags *pflag.FlagSet // optional; set up by BindFlags
+
+	// Running optionally holds the settings of a running node. All other sources override them.
+	Running []Field
 }
 
 // Load reads all sources on top of ProcessDefaults and validates the result. It reports all parse
@@ -59,7 +65,8 @@ type Loader struct {
 func (l Loader) Load() (*Config, error) {
 	c := new(ProcessDefaults())
 	settings := c.Settings()
-	errs := slices.Concat(l.readFile(c, settings), l.readEnv(c, settings), l.readFlags(c, settings))
+	errs := slices.Concat(
+		l.readRunning(c, settings), l.readFile(c, settings), l.readEnv(c, settings), l.readFlags(c, settings))
 	if len(errs) == 0 {
 		// Without disks, only a member needs the data directory: for its identity, Raft log and sessions.
 		if c.isRAMOnly() && !c.isMember() {
@@ -111,6 +118,24 @@ func (c *Config) validateLoaded() []error {
 }
 
 var logFormats = []string{"text", "json"}
+
+// readRunning applies what a running node was configured with. Its defaults are left out, because some
+// are derived from settings that another source may override. The default directory is an exception: it
+// depends on the node's user.
+func (l Loader) readRunning(c *Config, settings []Setting) []error {
+	var errs []error
+	for _, f := range l.Running {
+		i := slices.IndexFunc(settings, func(s Setting) bool { return s.Name == f.Name })
+		isRelativeSocket := strings.HasSuffix(f.Name, "socket") && !filepath.IsAbs(f.Value)
+		if i < 0 || isRelativeSocket || (f.Origin == originDefault && f.Name != "dir") {
+			continue
+		}
+		if err := applySetting(c, settings[i], f.Value, OriginRunning); err != nil {
+			errs = append(errs, err)
+		}
+	}
+	return errs
+}
 
 // readFile applies the configuration file, if any, and the secret files that it refers to.
 func (l Loader) readFile(c *Config, settings []Setting) []error {

@@ -152,6 +152,11 @@ func (s *runbookSite) followClusterGuide() (stopEngines func()) {
 	}
 	s.startEverywhere(node, "test -e /run/kvtier/kvtier.sock")
 	s.runOn("gpu-1", create)
+	for _, server := range guideServers {
+		if out := s.runOn(server, "kvtier doctor"); !strings.Contains(out, "nvme is 64 MiB") {
+			s.t.Errorf("doctor on %s did not check the node's sizes:\n%s", server, out)
+		}
+	}
 
 	// The README's command points out the cluster's node.
 	out := s.runOn("gpu-1", "kvtier run --ram 64MiB --nvme 0 -- true")

@@ -92,7 +92,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *kvtierv1.GetStatusRequest) (
 	for _, stop := range s.Hierarchy.CommonStops() {
 		out.CommonStops = append(out.CommonStops, describeCommonStop(stop))
 	}
-	for _, f := range s.Config().Fields() {
+	for _, f := range s.Config().WithAbsoluteDirs().Fields() {
 		out.Config = append(out.Config, &kvtierv1.ConfigValue{Name: f.Name, Value: f.Value, Origin: f.Origin})
 	}
 	return out, nil

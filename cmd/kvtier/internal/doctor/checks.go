@@ -42,7 +42,9 @@ type check struct {
 	name string
 	// atStartup marks the checks that "kvtier serve" also runs.
 	atStartup bool
-	run       checkFunc
+	// needsNoSettings marks the checks that are useful even if the node's settings are unknown.
+	needsNoSettings bool
+	run             checkFunc
 }
 
 // ok returns a passing finding.
@@ -69,7 +71,7 @@ const (
 // allChecks returns the checks in display order.
 func allChecks(c *config.Config) []check {
 	return []check{
-		{name: "kernel", run: checkKernel, atStartup: true},
+		{name: "kernel", run: checkKernel, atStartup: true, needsNoSettings: true},
 		{name: memoryCheck, run: checkMemory, atStartup: true},
 		{name: "huge pages", run: checkHugePages, atStartup: true},
 		{name: "transparent huge pages", run: checkTHP},
@@ -89,28 +91,41 @@ func allChecks(c *config.Config) []check {
 		{name: diskSpaceCheck, run: onEachDisk(checkDiskSpace), atStartup: len(c.NVMeDirs) == 0},
 		{name: "direct I/O", run: onEachDisk(checkDirectIO)},
 		{name: "disk speed", run: onEachDisk(checkDiskSpeed)},
-		{name: "object store", run: checkObjectStore},
-		{name: "object store key", run: checkObjectStoreKey},
+		{name: "object store", run: withCredentials(checkObjectStore)},
+		{name: "object store key", run: withCredentials(checkObjectStoreKey)},
 		{name: "upload bandwidth", run: checkUploadBandwidth},
-		{name: "CUDA driver", run: checkCUDADriver},
-		{name: "CUDA devices", run: checkCUDADevices},
-		{name: "GPU sharing", run: checkGPUSharing},
-		{name: "peer access", run: checkPeerAccess},
+		{name: "CUDA driver", run: checkCUDADriver, needsNoSettings: true},
+		{name: "CUDA devices", run: checkCUDADevices, needsNoSettings: true},
+		{name: "GPU sharing", run: checkGPUSharing, needsNoSettings: true},
+		{name: "peer access", run: checkPeerAccess, needsNoSettings: true},
 	}
 }
 
 // runChecks runs all checks, or only the startup checks.
 func runChecks(ctx context.Context, h *Host, c *config.Config, startupOnly bool) []finding {
+	return run(ctx, h, c, slices.DeleteFunc(allChecks(c), func(ch check) bool { return startupOnly && !ch.atStartup }))
+}
+
+// run returns one finding for each of the checks.
+func run(ctx context.Context, h *Host, c *config.Config, checks []check) []finding {
 	var out []finding
-	for _, ch := range allChecks(c) {
-		if startupOnly && !ch.atStartup {
-			continue
-		}
+	for _, ch := range checks {
 		f := ch.run(ctx, h, c)
 		f.Check = ch.name
 		out = append(out, f)
 	}
 	return out
+}
+
+// withCredentials skips a check of the object store if doctor has only learned of the store from a
+// running node. The node's credentials are in its own environment, so the check would fail here.
+func withCredentials(check checkFunc) checkFunc {
+	return func(ctx context.Context, h *Host, c *config.Config) finding {
+		if c.ObjectStore != "" && c.Origins["object-store"] == config.OriginRunning {
+			return ok("not checked; to check it, pass --config or --object-store, with the node's credentials")
+		}
+		return check(ctx, h, c)
+	}
 }
 
 // checkKernel checks that the kernel can seal shared memory against writes.

@@ -3,11 +3,13 @@
 package doctor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
+	"os"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -20,12 +22,16 @@ func Command(out *cli.Output) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor",
 		Short: "Check this machine's setup and suggest fixes",
-		Long: `Check this machine against the configuration that serve would use: kernel features, memory
-and cgroup limits, huge pages, file limits, directories, disk space and speed, GPUs and RDMA.
-With an object store, write, read and delete probe objects there, and check its settings.
+		Long: `Check whether this machine can run a node: kernel features, memory and cgroup limits, huge
+pages, file limits, directories, disk space and speed, GPUs and RDMA. If you name an object
+store, doctor also writes, reads and deletes test objects there.
+
+The first line says whose settings are checked. If a node is running, doctor checks that node's
+settings, and your flags override them. With --config, or without a running node, it checks the
+settings that serve would use. The limits on memory and files are those of doctor's own process.
 
 Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if any fails.`,
-		Example: "  kvtier doctor\n  kvtier doctor --ram 64GiB --nvme 1TiB",
+		Example: "  kvtier doctor\n  kvtier doctor --ram 1TiB --nvme 6TiB --dir /mnt/nvme/kvtier",
 		Args:    cli.NoArgs,
 	}
 
@@ -35,21 +41,23 @@ Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if
 		if err != nil {
 			return err
 		}
-		effective := c.WithDefaults()
+		file := cmp.Or(cmd.Flag("config").Value.String(), os.Getenv("KVTIER_CONFIG"))
+		s, err := chooseSubject(cmd.Context(), c, file, cmd.Flags())
+		if err != nil {
+			return err
+		}
+
 		host := LocalHost()
-		host.nodeRunning = isListening(effective.Socket)
-		return printFindings(out, runChecks(cmd.Context(), host, &effective, false /* startupOnly */))
+		host.nodeRunning = s.nodeRunning
+		checks := allChecks(&s.config)
+		if s.isUnknown {
+			checks = slices.DeleteFunc(checks, func(c check) bool { return !c.needsNoSettings })
+		}
+
+		s.source.Check = "settings"
+		return printFindings(out, append([]finding{s.source}, run(cmd.Context(), host, &s.config, checks)...))
 	}
 	return cmd
-}
-
-// isListening reports whether a Unix socket accepts connections.
-func isListening(socket string) bool {
-	conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: socket, Net: "unix"})
-	if err == nil {
-		_ = conn.Close()
-	}
-	return err == nil
 }
 
 // printFindings prints the findings, and returns an error if any check failed.
