@@ -17,7 +17,7 @@ demo-failover: build $(ENGINES)/ready $(NGINX) ## Kill a vLLM server and its nod
 tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
 	engine_vllm_weights.py engine_vllm_inputs.py engine_vllm_usage.py engine_vllm_spot_check.py \
 	engine_vllm_sharing.py engine_vllm_nans.py engine_vllm_hybrid.py engine_vllm_types.py engine_vllm_clients.py \
-	engine_vllm_hooks.py
+	engine_vllm_hooks.py engine_vllm_sizing.py
 tests-spot-check   := engine_vllm_spot_check_model.py
 tests-inplace      := engine_vllm_inplace.py
 tests-models       := engine_vllm_models.py

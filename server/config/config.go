@@ -282,6 +282,29 @@ func (c *Config) Quotas() map[string]tier.Quota {
 	return quotas
 }
 
+// CapacityOf returns the most bytes of pages that a tenant can store without the node's peers. A tenant
+// without quotas may get less, because it shares the tiers with other tenants.
+func (c *Config) CapacityOf(tenant string) units.Size {
+	var t Tenant
+	if i := slices.IndexFunc(c.Tenants, func(t Tenant) bool { return t.Name == tenant }); i >= 0 {
+		t = c.Tenants[i]
+	}
+
+	capacity := cmp.Or(t.RAMBytes, c.RAMBytes)
+	if t.RAMOnly {
+		return capacity
+	}
+	if disks := c.TotalDiskBytes(); disks > 0 {
+		capacity += cmp.Or(t.NVMeBytes, disks)
+	}
+
+	// With the other upload policy, a block reaches the object store only after it has hit in a local tier.
+	if c.ObjectStore != "" && c.UploadPolicy() == tier.UploadWritten {
+		capacity += c.ObjectStoreBytes
+	}
+	return capacity
+}
+
 // DiskPaths returns the directory of each disk: NVMeDirs, or else one under Dir. It is empty without
 // an NVMe tier.
 func (c *Config) DiskPaths() (paths []string) {

@@ -82,6 +82,9 @@ func (p *pagesService) Attach(stream attachServer) error {
 	s.att = att
 	welcome.Node = p.Identity.Node[:]
 	welcome.Standalone = p.Locator.Cluster == nil
+	if p.CapacityOf != nil {
+		welcome.CapacityBytes = p.CapacityOf(caller.Tenant)
+	}
 	if node := p.Locator.Cluster.Node(); node != nil {
 		welcome.Cluster = node.ID()
 	}

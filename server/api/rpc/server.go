@@ -74,6 +74,8 @@ type Config struct {
 	MaxCallsInFlight int
 	RequestBytes     *auth.FairLimiter // the --request-memory limit, which the router API uses too
 
+	// CapacityOf, if set, returns the bytes that a tenant can store on this node. Engines are told when they attach.
+	CapacityOf func(tenant string) uint64
 	// CheckServing, if set, returns why the node must refuse the calls of engines and routers, or nil.
 	CheckServing func(auth.Permission) error
 	// Stats optionally traces calls.

@@ -9,6 +9,7 @@ import blake3
 from kvtier._integration import reshard
 from kvtier._integration.logs import log, log_failure
 from kvtier._integration.sharing import CacheIdentity
+from kvtier._integration.sizing import SizeCheck
 from kvtier.client import Client
 from kvtier.errors import InvalidError, KvtierError, NoSpaceError, OverQuotaError, UnavailableError
 from kvtier.types import Layout, Namespace
@@ -29,6 +30,7 @@ class NodeLink:
         self._salt = salt
         self.registered: Namespace | None = None  # set by the first successful call to `namespace`
         self.announcement = ""  # logged once the node has accepted the layout
+        self.size_check: SizeCheck | None = None  # run at that time too
         self.is_refused = False  # the node has refused the layout, and not accepted it since
         self._siblings: dict[int, Namespace | None] = {}
         self._cache = b"", CacheIdentity()  # with the attachment that it describes
@@ -69,6 +71,8 @@ class NodeLink:
             announcement, self.announcement = self.announcement, ""
             if announcement:
                 log.info("%s", announcement)
+            if self.size_check is not None:
+                self.size_check.run(self.client)
         return self.registered
 
     def sibling(self, size: int) -> Namespace | None:

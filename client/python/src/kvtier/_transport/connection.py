@@ -143,6 +143,7 @@ class Connection:
         self.node = b""
         self.cluster = ""
         self.standalone = False
+        self.capacity_bytes = 0
         self.ttl = _DEFAULT_TTL
         self.latest_purge = 0  # as last announced on the Attach stream
         self.responses = 0  # total messages received; the breaker's liveness signal
@@ -244,6 +245,7 @@ class Connection:
         self.node = welcome.node
         self.cluster = welcome.cluster
         self.standalone = welcome.standalone
+        self.capacity_bytes = welcome.capacity_bytes
         self._note_purge(welcome.latest_purge)
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
         self._fd_conn = FDConn(_find_fd_socket(self._socket, welcome), welcome.attachment, self.timeouts.dial)

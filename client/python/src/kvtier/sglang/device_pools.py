@@ -58,6 +58,7 @@ class DevicePools:
         shards: This rank's share of each group.
         checks: The check for NaN of each of those.
         parts: The shards of all ranks, as the namespace lists them.
+        stored_bytes: What the node needs to store the whole pools of all ranks.
         names: SGLang's name of each group that is present.
     """
 
@@ -84,6 +85,7 @@ class DevicePools:
         self.shards: dict[Shard, Blocks] = {}
         self.checks: dict[Shard, PageCheck] = {}
         self.parts: list[Part] = []
+        self.stored_bytes = 0
         fields = nans.fields_by_address(params)
         digests: set[tuple[int, str]] = set()
         for (number, replicas, stride), entries in sorted(by_kind.items()):
@@ -96,6 +98,7 @@ class DevicePools:
                 for ranks in _replica_sets(self.ranks, replicas, stride):
                     shard = Shard(number, ranks, blocks.page_bytes, check.layers, digest)
                     self.parts.append(Part(shard.name, shard.page_bytes, 1, last_blocks[number], shard.ranks))
+                    self.stored_bytes += blocks.count * blocks.page_bytes
                     if self.rank in shard.ranks:
                         self.shards[shard], self.checks[shard] = blocks, check
 

@@ -40,6 +40,7 @@ from kvtier._integration.pinning import PinSettings
 from kvtier._integration.prefill import PrefillRate
 from kvtier._integration.sessions import UNSUPPORTED_FIELDS, SessionParams, SessionTracker
 from kvtier._integration.settings import CommonSettings, Options
+from kvtier._integration.sizing import SizeCheck
 from kvtier._integration.trust import RequestPolicy, RequestSettings
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.sglang import callers, keys, metrics, side_state, weights
@@ -325,6 +326,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         weights.report_updates_to(self._client)
         link = NodeLink(self._client, settings.salt, layout)
         link.announcement = f"kvtier: caching {layout.model}; parts per page: {len(layout.parts)}"
+        if pools.rank == 0 and not is_exclusive:  # an exclusive node holds other pages than the GPUs, so any size helps
+            link.size_check = SizeCheck(pools.stored_bytes, _local_replica(server_args, pools))
         if pools.ranks > 1:
             compare_ranks(params.attn_tp_cache_group or params.tp_cache_group, link.cache_identity())
         self.pools = dict.fromkeys(pools.names)  # SGLang transfers only the pools named here
@@ -608,6 +611,12 @@ def _among_workers(pinning: PinSettings, server_args: Any, pools: DevicePools) -
     """Add this rank's place among the workers that share the machine's driver, in all data-parallel replicas."""
     workers = max(server_args.tp_size * server_args.dp_size, pools.ranks)
     return dataclasses.replace(pinning, rank=pools.device.index or pools.rank, workers=workers)
+
+
+def _local_replica(server_args: Any, pools: DevicePools) -> int:
+    """Return the index of this rank's data-parallel replica among those on its server."""
+    local_replicas = max(server_args.tp_size * server_args.dp_size // server_args.nnodes // pools.ranks, 1)
+    return int((runtime_context.get_parallel().dp_rank or 0) % local_replicas)
 
 
 def _local_parts(server_args: Any, pools: DevicePools) -> int:

@@ -244,6 +244,12 @@ def parts_of(layout: Layout, groups: Iterable[int]) -> int:
     return sum(1 << i for i, part in enumerate(layout.parts) if part.name.startswith(prefixes))
 
 
+def largest_block_bytes(layout: Layout, groups: Iterable[Group]) -> int:
+    """Return the most bytes that the node stores for one block of vLLM's pool, which any group may use."""
+    masks = [parts_of(layout, [group.index]) for group in groups]
+    return max(sum(part.page_bytes for i, part in enumerate(layout.parts) if mask >> i & 1) for mask in masks)
+
+
 def _add_parts(
     layout: Layout, groups: Mapping[int, Group], architectures: Sequence[str], shards: Sequence[WorkerShard]
 ) -> Layout:

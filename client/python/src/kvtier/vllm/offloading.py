@@ -37,6 +37,7 @@ from kvtier._integration.batch_loads import BatchLoader
 from kvtier._integration.logs import log_failure, use_vllm_logger
 from kvtier._integration.prefill import PrefillRate
 from kvtier._integration.settings import CommonSettings, Options
+from kvtier._integration.sizing import SizeCheck
 from kvtier._memory.extents import ByteArray
 from kvtier._util.threads import start_pool
 from kvtier.errors import IncompatibleError, InvalidError
@@ -126,6 +127,10 @@ def prepare_tier(config: dict[str, Any], vllm_config: VllmConfig, kv_cache_confi
     requests = EngineRequests(weights, vllm_config.lora_config is not None, prefill, max_step_tokens)
     engine = engine_identity(vllm_config, kv_cache_config, weights.revision)
     config[_ENGINE_KEY] = engine | {"requests": requests, "setting_digests": weights.setting_digests}
+    config[_ENGINE_KEY] |= {
+        "gpu_blocks": kv_cache_config.num_blocks,
+        "local_replica": vllm_config.parallel_config.data_parallel_rank_local or 0,
+    }
     return requests
 
 
@@ -188,6 +193,9 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             "vllm-tier", fences=True, instance=instance, setting_digests=engine.get("setting_digests")
         )
         self._loader = BatchLoader(self._client)
+        gpu_bytes = engine.get("gpu_blocks", 0) * self._row_bytes // chunk_blocks
+        self._size_check = SizeCheck(gpu_bytes, engine.get("local_replica", 0))
+        self._size_check.run(self._client)
 
         # If the host region is a shared file, the node reads stored rows directly from it.
         region_fd = find_mapping_fd(self._rows.ctypes.data)
@@ -225,6 +233,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         with self._register_lock:
             if self._registered is None:
                 self._registered = self._client.register(self._layout, self._salt)
+                self._size_check.run(self._client)  # in case the node has started after the engine
             return self._registered
 
     # Lookups are sent at the end of a step and collected in a later one.

@@ -233,6 +233,8 @@ _TIER: Requirements = {
     ),
     "vllm.config:VllmConfig": ("scheduler_config",),
     "vllm.config:SchedulerConfig": ("max_num_batched_tokens",),
+    "vllm.config:ParallelConfig": ("data_parallel_rank_local",),
+    f"{_SPECS}:KVCacheConfig": ("num_blocks",),
     "vllm.v1.request:Request": ("num_tokens", "num_computed_tokens", "num_in_flight_tokens", "is_finished"),
     "vllm.v1.kv_offload.base:": ("Locality", "get_offload_group_idx"),
     "vllm.v1.kv_offload.base:ReqContext": ("req_id", "_offload_key_positions<0.36", "get_prefix_keys>=0.36"),

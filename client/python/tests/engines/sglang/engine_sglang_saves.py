@@ -8,13 +8,16 @@ from __future__ import annotations
 import sglang_engine  # isort: split
 
 import functools
+import logging
 import random
+import re
 import threading
 import zlib
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import prometheus_client
 import pytest
@@ -698,3 +701,33 @@ def test_no_request_field_stops_the_scheduler(run: Run, exclusive: bool) -> None
         return server.stored(SYSTEM)
 
     assert run(scenario, "dense", exclusive, trust_requests=True) == 25
+
+
+# The warning about a node that is smaller than the GPUs' own cache.
+
+
+@pytest.mark.parametrize(
+    ("model", "ranks", "flags", "exclusive", "expected_mib"),
+    [
+        ("dense", 1, "", False, None),
+        ("dense", 2, "", False, 24),
+        ("dense", 2, "", True, None),
+        ("dense", 2, "--attn-dp-size 2", False, 24),  # the first replica has both heads, and is too large alone
+        ("recurrent", 1, "", False, 21),  # the pages alone would fit
+    ],
+)
+def test_small_node_is_reported_once(
+    model: str, ranks: int, flags: str, exclusive: bool, expected_mib: int | None
+) -> None:
+    def scenario(node: Node) -> list[str]:
+        with mock.patch.object(logging.getLogger("kvtier"), "warning") as warn:
+            pages = (12 << 20) // PAGE_BYTES
+            engine = sglang_engine.start(BINARY, node, model, pages, more=flags, extra={"exclusive": exclusive})
+            transfers = engine.cache.linker.cache_linker._transfers
+            transfers._lookup_threads.shutdown()  # waits for the registration
+        return [call.args[0] % call.args[1:] for call in warn.call_args_list]
+
+    with sglang_engine.node(BINARY, ram="16MiB") as node:
+        logged = "\n".join(line for lines in on_ranks(ranks, scenario, node) for line in lines)
+    sizes = [int(size) for size in re.findall(r"can store 16.0 MiB .* at least (\d+)", logged)]
+    assert sizes == ([expected_mib] if expected_mib else [])
