@@ -1,5 +1,7 @@
 site_name: kvtier
 site_description: A tiered KV cache for LLM inference
+repo_url: https://github.com/kvtier/kvtier
+edit_uri: edit/main/docs/
 site_dir: bin/site
 exclude_docs: requirements.txt
 not_in_nav: adr/0*.md
@@ -8,6 +10,7 @@ theme:
   name: material
   font: false
   features:
+    - content.action.edit
     - content.code.copy
     - navigation.sections
 

@@ -6,3 +6,5 @@ version: 0.6.0
 appVersion: dev
 kubeVersion: ">=1.27.0-0"
 home: https://github.com/kvtier/kvtier
+sources:
+  - https://github.com/kvtier/kvtier
