@@ -23,7 +23,7 @@ type httpServer struct {
 }
 
 // newHTTPServer returns a server that takes ownership of l. The connections of l must have passed
-// through an conngate.Gate, which limits unauthenticated connections. refused is incremented for
+// through a conngate.Gate, which limits unauthenticated connections. refused is incremented for
 // each connection that sends data but no valid HTTP request.
 func newHTTPServer(l net.Listener, refused *atomic.Uint64, log *slog.Logger) *httpServer {
 	mux := http.NewServeMux()

@@ -81,20 +81,23 @@ func (h *Hierarchy) AdmitLoad(ctx context.Context, req FetchRequest, maxWait tim
 //
 // Many engines may ask at the same moment. If each decision only looked at the disks' present queues,
 // all of them would find idle disks and be admitted, because none has started to read. The invariant is
-// that a decision counts every load that was admitted before it. This function therefore forecasts and
-// records without releasing the lock, and the slow work of finding each page's source has been done
-// before, by planReadsLocked.
+// that a decision sees the tenant's loads that were admitted before it, whether or not they have
+// started. This function therefore forecasts and records without releasing the lock, and the slow work
+// of finding each page's source has been done before, by planReadsLocked.
 //
-// maxWait is what the whole hit is worth to the engine, but the engine gets the certain rows whatever
-// the decision is. Comparing the forecast with maxWait would make a hit that is mostly in memory wait
-// that long for its last few blocks, which the engine could compute much sooner. So the extra wait for
-// the remaining rows is compared with their share of maxWait. A wait below noisyWait is accepted even
-// for a tiny share, unless maxWait itself is shorter, because so small a forecast may only reflect a
-// pause of the node.
+// The forecast counts only the loads that are due no later than this one; see loadTable.around. The
+// load is also declined if it could make one of the later loads time out; see wouldStarveLocked.
+//
+// maxWait is what the whole hit is worth to the engine, or 0 to admit the load regardless. The engine
+// gets the certain rows whatever the decision is. Comparing the forecast with maxWait would make a hit
+// that is mostly in memory wait that long for its last few blocks, which the engine could compute much
+// sooner. So the extra wait for the remaining rows is compared with their share of maxWait. A wait
+// below noisyWait is accepted even for a tiny share, unless maxWait itself is shorter, because so small
+// a forecast may only reflect a pause of the node.
 //
 // A declined load reads nothing, and so yields no new measurement. A source that was slow once would be
 // declined until its rate has expired, so a decline also starts a small read that measures the slowest
-// source again.
+// source again, unless that source has been measured recently.
 func (f *fetch) decideLocked(reads *readPlan, certainRows int, maxWait time.Duration) LoadDecision {
 	loads, now := &f.ns.tenant.loads, time.Now()
 	earlier, overtaken := loads.around(&f.req, now)

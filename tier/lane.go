@@ -296,7 +296,8 @@ func (l *lane) nextBatch() *transferBatch {
 	}
 }
 
-// passTurn returns the index in l.waiting of the queue that uses the turn of queue i.
+// passTurn returns the index in l.waiting of the queue that uses the turn of queue i. If that is
+// another queue, it also moves queue i to the back of l.waiting.
 //
 // An engine can use a hit only once the whole load has arrived. Under plain round robin, ten loads that
 // take a second each would all finish after ten seconds, instead of after one, two, three and so on.

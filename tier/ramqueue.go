@@ -123,12 +123,14 @@ func (f *fetch) chunkBytesLocked(row int) int64 {
 // starts with a smaller chunk. That costs little, because the source serves the earlier loads first
 // anyway, and the load's next chunk is larger once it has moved up.
 //
-// Each load takes half of what the loads that are due earlier have left of a quarter of the tenant's
-// RAM, so the sizes form a geometric series. That rule alone gives no bound. In a stream of ever more
-// urgent loads, each would find no earlier load, and the overtaken loads keep the chunks that they
-// already have. So a load also takes no more than half of what all other running fetches have left of
-// half of the RAM. The invariant is that the chunks together stay below half of the RAM, apart from the
-// small minimum that lets every load make progress.
+// The loads share a quarter of the tenant's RAM. Each load takes at most half of what the running loads
+// that are due earlier have left of that quarter, so the sizes form a geometric series. That rule alone
+// gives no bound. In a stream of ever more urgent loads, each would find no earlier load, and the
+// overtaken loads keep the chunks that they already have. So a load also takes no more than half of
+// what all other running fetches have left of half of the RAM. The invariant is that a new chunk and
+// the running fetches together stay below half of the RAM, apart from the small minimum that lets every
+// load make progress. Fetches that still wait in the ramQueue are not counted, so only waitForRAMLocked
+// checks that a chunk really fits.
 func (f *fetch) queuedChunkBytesLocked() int64 {
 	ram := f.h.catalog.ram
 	share := ram.shares[f.ns.tenant.num]
@@ -218,14 +220,16 @@ func (f *fetch) abandonRestLocked() {
 }
 
 // waitForRAMLocked waits until the fetch's planned pages fit in RAM beside the pages that other calls
-// have pinned. The caller must call release when the fetch has finished loading.
+// have pinned. The caller must call release when the fetch has finished loading. Only an engine's read
+// into RAM joins the queue; see purposeRules.waitsForRAM.
 //
 // The obvious approach is to start loading at once, and to wait only when an allocation fails. In a
 // burst of long prompts, every fetch would then pin the beginning of its prefix, and no fetch would
 // find room for the rest. All of them would time out, although RAM could have served them one after the
 // other. So there are two invariants. A fetch holds no pins while it waits, and a fetch that may start
-// is charged at once, in ramQueue.runningBytes, for all that it will load. Only the first fetch in the
-// queue may start, or a stream of small fetches would starve a large one.
+// is charged at once, in ramQueue.runningBytes, for all that it will load. Free room goes only to the
+// first fetch in the queue, or a stream of small fetches would starve a large one. A fetch whose pages
+// are all on their way already needs no room, and starts at once.
 //
 // Without pins, the fetch's blocks may be evicted during the wait, and other fetches may load them. The
 // fetch therefore plans and pins again before it decides to start. Such a pass visits every row under
@@ -233,9 +237,9 @@ func (f *fetch) abandonRestLocked() {
 // of the previous pass, and the outer loop makes the passes.
 //
 // The wait is bounded in three ways, after which the fetch starts with whatever room there is. The
-// fetch leaves a fifth of its time for loading. A fetch without a deadline does not wait at all,
-// because leases can hold the RAM for hours. And a fetch that belongs to a load, whose deadline is
-// minutes away, waits only for maxLeaseWait while nothing but leases is in its way.
+// fetch leaves a fifth of its time for loading. A fetch without a deadline neither waits nor is
+// charged, because leases can hold the RAM for hours. And a fetch that belongs to a load, whose
+// deadline is minutes away, waits only for maxLeaseWait while nothing but leases is in its way.
 func (f *fetch) waitForRAMLocked(ctx context.Context) (release func()) {
 	h, ram := f.h, f.h.catalog.ram
 	deadline, hasDeadline := ctx.Deadline()

@@ -194,8 +194,11 @@ func (a *Attachment) Detach() {
 // proof that the process has let go. There are two proofs. The kernel closes the fd socket when the
 // process exits, and a live client closes that socket only after it has finished with the memory. Or
 // the client confirms, when it attaches again, that it has unmapped everything. The end of the stream
-// and these events can come in any order, so each of them calls this function, and only the last one
-// frees anything.
+// and the proofs can come in any order, so each of them calls this function. The memory is freed by the
+// first call that finds the stream ended and either proof given.
+//
+// No proof is needed from an engine that has never connected to the fd socket, because it has mapped
+// nothing, nor when the node shuts down (discard).
 func (a *Attachment) freeIfUnmapped() {
 	a.mu.Lock()
 	mayStillRead := a.hasFDConnLocked() && !a.unmapped

@@ -13,8 +13,8 @@ import (
 // maxReservations limits the open reservations of one attachment.
 const maxReservations = 1024
 
-// reservation is a two-phase write in progress: staging slots reserved to the client, and space
-// reserved for them in the tier. It is guarded by Attachment.mu.
+// reservation is a two-phase write in progress: staging slots for the client to fill, and space
+// reserved for those pages in the tier. It is guarded by Attachment.mu.
 type reservation struct {
 	parts          paging.PartSet
 	deadline       time.Time

@@ -121,7 +121,8 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	isEnding := d.newState == planDone || d.newState == planFailed
 
 	// The deadline is measured on the directory's clock, so that it survives a change of leader. A drain that has kept
-	// its promises by then does not fail. It may have no result yet, because a leader that is drained hands the plan over.
+	// its promises by then does not fail. It may have no result yet, because the plan passes to the next leader if the
+	// leader itself is drained.
 	deadlineMs := int64(p.GetOptions().GetDeadlineMs())
 	overdue := time.Duration(obs.nowMillis-p.GetStartedUnixMs()-deadlineMs) * time.Millisecond
 	isAnswering := obs.silentFor < nodeDownTimeout

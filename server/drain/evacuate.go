@@ -31,7 +31,7 @@ const (
 	quickPassDuration = 2 * time.Second // a pass this short misses few new writes
 )
 
-// evacuation is one attempt by a draining node to hand its blocks over. The leader's driver starts the attempt and
+// evacuation is one attempt by a draining node to move its blocks to peers. The leader's driver starts the attempt and
 // polls its progress.
 //
 // Blocks are offered in passes: each pass selects the best ones that have not moved (backlog.go), and

@@ -66,8 +66,12 @@ func (r *MissedRecovery) Check() error {
 // The invariant is that this node serves beside a recovered cluster that it has found only if its own
 // cluster has a leader and more running nodes. To keep healthy clusters from probing each other all the
 // time, the node searches only while it has no leader or may be outnumbered, and only if that has been
-// so for two checks in a row. A node that has yielded keeps checking, and returns to service if its own
-// cluster prevails in a fresh count.
+// so for two checks in a row. A node may be outnumbered if at most half of its cluster's members are
+// running, and a search could find as many nodes.
+//
+// A node that has stopped serving searches again only once its own cluster has a leader and more
+// running nodes than the recovered cluster had. The node returns to service if that still holds after
+// the new search, or if the search finds no recovered cluster.
 func (r *MissedRecovery) Run(ctx context.Context, j *Joiner, node *cluster.Node) {
 	// A single check in doubt may only have met the node's start or an election.
 	wasInDoubt := false

@@ -349,20 +349,22 @@ func completeBackupID(state *sessionState) []byte {
 // commitPendingLocked proposes the session's pending append, if there is one. The session must be
 // locked.
 //
-// An append has stored its hashes on the owner and the backup before it is proposed, and a proposal
-// that times out may still be committed later. The obvious reaction to a timeout is to roll the hashes
-// back and to report a failure. The next append could then store other hashes at the same positions,
-// while the directory commits the first one after all. The session's record would describe a chain that
-// no node has.
+// An append has stored its hashes on the owner, and on the backup if there is one, before it is
+// proposed, and a proposal that times out may still be committed later. The obvious reaction to a
+// timeout is to roll the hashes back and to report a failure. The next append could then store other
+// hashes at the same positions, while the directory commits the first one after all. The session's
+// record would describe a chain that no node has.
 //
 // So an append whose outcome is unknown stays in state.pending. The invariant is that a session has at
 // most one pending append, and that nothing extends its chain until the directory has given a definite
 // answer for that append. Append therefore calls this function before it stages new hashes. The append
 // is repeated with the same request ID and sequence number, so the directory applies it at most once.
 //
-// A definite rejection means that the cached chain is ahead of the directory. If a migration has frozen
-// the session, this function takes the hashes back. In the other cases it discards the cached chain,
-// which is then loaded again and verified against the directory's record.
+// A definite rejection means that the cached chain differs from the directory's record. If a migration
+// has frozen the session, this function takes the hashes back. If the directory expects another
+// sequence number, the function loads the chain again from the record. That load stages any stored
+// hashes beyond the record as a new pending append, which the loop then proposes. After any other
+// rejection, the function discards the cached chain, and the session's next use loads it again.
 func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, state *sessionState) error {
 	for state.pending != nil {
 		if len(state.pending.GetBackup()) > 0 && time.Since(state.backedUpAt) > sweepGracePeriod/2 {

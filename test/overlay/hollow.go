@@ -45,7 +45,7 @@ var loadPatches = []patch{
 	{"server/cluster/transport/download.go", "p *batchPage, n uint32) error {", "$0 p.received += n; return nil;"},
 	{"server/cluster/transport/download.go", "sum := p.hasher.Sum64()", "sum := p.sum"},
 
-	// Capacities, rates and a fetch's window have their real size, but pages have 80 MiB, to save CPU time. A
+	// Capacities, rates and a fetch's chunk have their real size, but pages have 80 MiB, to save CPU time. A
 	// disk's queue takes eight pages however large they are, which is about 32 times its usual bytes. The other
 	// limits on I/O in flight grow alike, so that reads, writes and peers keep their shares of a disk. So do
 	// staging, and the extents of RAM, of which 6% would otherwise be too small for a page.

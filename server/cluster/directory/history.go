@@ -141,8 +141,9 @@ func (h committedHistory) disproveTerm(theirs entryID) (proof string) {
 //   - The request goes back to entries that the replica can no longer compare, because it has compacted
 //     them or the request is a snapshot, and the leader has the same term as the last applied entry.
 //     Restored voters may be using that term for a second time, but the request may also be an innocent
-//     repetition. The replica answers with a higher term, which forces an election. A rightful leader
-//     then continues at the end of this log, and any other leader's new term yields the proof.
+//     repetition. The replica answers with a higher term, which forces an election. A new leader that
+//     has all the applied entries then continues after them. A new leader that lacks some writes an
+//     entry of its new term in their place, which is the proof that the first outcome needs.
 //   - Every other request goes to Raft.
 func (d *Directory) guardHistory(r *replica, rpc raft.RPC) (isRefused bool) {
 	var leaderTerm uint64

@@ -94,22 +94,23 @@ func (r *replica) prepareForSnapshot(request *raft.InstallSnapshotRequest) (*raf
 }
 
 // truncateLog deletes the log's entries from the one at which probe has found a conflict. None of those
-// entries is committed. It returns errSnapshotRefused if the replica's own snapshot covers that entry,
-// so that nothing proves a conflict.
+// entries is committed. The function returns errSnapshotRefused if it has deleted nothing, for example
+// because the replica's own snapshot covers that entry, so that nothing proves a conflict.
 //
 // A follower may have entries of a deposed leader that reach beyond the snapshot that it is about to
-// install. The library would delete the whole log, but would go on believing that the log ends where it
-// used to. The follower would then vote and answer appends on the basis of entries that it does not
-// have. The invariant is that the library installs a snapshot only if the log ends before the snapshot
-// does.
+// install. The library, hashicorp/raft, would delete the whole log, but would go on believing that the
+// log ends where it used to. The follower would then vote and answer appends on the basis of entries
+// that it does not have. The invariant is that the library installs a snapshot only if the log ends
+// before the snapshot does.
 //
 // The obvious fix is to call DeleteRange on the log store. That fails in the same way, because the
 // library caches the index and term of its last entry, and has no call that changes them. Only its
 // handler for appends both deletes entries and updates that cache. So this function sends the local
-// Raft instance a made-up append with two entries. The first has the leader's term at the conflicting
-// index, which makes the library delete everything from that index on. The second is the last entry
-// that stays, which the library remembers as the new end of its log, since it is the last in the
-// request. Both have the type logTruncation, for which logCache.StoreLogs stores nothing.
+// Raft instance a made-up append with two entries. The first has the index and the term of the last
+// entry in the leader's snapshot. That conflicts with the follower's entry, and so makes the library
+// delete everything from that index on. The second is the last entry that stays, which the library
+// remembers as the new end of its log, since it is the last in the request. Both have the type
+// logTruncation, for which logCache.StoreLogs stores nothing.
 func (r *replica) truncateLog(probe raft.AppendEntriesRequest) error {
 	snapshot := r.snapshotEnd()
 	if snapshot.index >= probe.PrevLogEntry {

@@ -243,19 +243,20 @@ class Admission:
         priorities. Here a load begins only when SGLang would start the request. But a load takes several steps,
         in which SGLang regards the request as merely queued and would give its resources to others.
 
-        The invariant is that a request behind a loading or loaded one gets only what would be left if that
-        earlier request had started. Three rules keep it. First, each pass charges SGLang's budget with the
-        memory that the loading requests have yet to take. Second, a request may start only if a place in the
-        batch and an adapter's slot remain for the loading requests that are ahead of it. Third, a loaded
-        request has the next turn, unless another request is more urgent. Its pages are in SGLang's tree but are
-        not locked, so any request that went first could evict them.
+        The invariant is that a request behind a loading or loaded one gets only what would be left if that earlier
+        request had started. Three rules keep it. First, each pass charges SGLang's budget with the memory that the
+        loading requests have yet to take. Second, a request may start only if a place in the batch and a slot for a
+        LoRA adapter remain for the loading requests that are ahead of it. Third, a loaded request has the next
+        turn, unless another request is more urgent. The loaded pages are in SGLang's tree but are not locked, so
+        any request that went first could evict them.
 
-        The exception is a load from a disk or a peer, which keeps its place in the batch only against less
-        urgent requests. Otherwise a few slow loads would leave the GPUs idle.
+        The exception to the second rule is a load from a disk or a peer, which keeps its place in the batch only
+        against less urgent requests. Otherwise a few slow loads would leave the GPUs idle.
 
         Returns:
-            The shape of the request's prefill if it starts, which it never does with a host hit. Otherwise CONTINUE
-            to go on with the next request, or another AddReqResult to end the pass.
+            The shape of the request's prefill if the request starts. Otherwise CONTINUE to go on with the next
+            request, or another AddReqResult to end the pass. A request never starts with a host hit: either the
+            hit is loaded first, or the hit is dropped and SGLang computes those tokens.
         """
         cache = adder.tree_cache
         self._collect_loads(cache)  # with a prefetch_policy, SGLang also polls during the pass

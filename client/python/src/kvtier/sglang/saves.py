@@ -163,11 +163,14 @@ class Saves:
         after its save, as at the end of a shared system prompt.
 
         So each request saves its prefix again. The daemon skips the pages that it has, so such a save usually
-        copies nothing. The obvious shortcut is to look the prefix up first and to queue a save only if
-        something is missing. But each TP rank could get a different answer, and SGLang pairs the ranks' results
-        by their order in the queue. The invariant is that all ranks queue the same saves, so the decision uses
-        only the tree, the request and results that the ranks have compared. `_offered` records how far each
-        request has come, so that a prompt that is computed in chunks offers each block once.
+        copies nothing. With `exclusive`, where the daemon should not duplicate SGLang's cache, only a request with
+        a priority saves its full-attention pages again. Other requests then save only the window or the state.
+
+        The obvious shortcut is to look the prefix up first and to queue a save only if something is missing. But
+        each TP rank could get a different answer, and SGLang pairs the ranks' results by their order in the queue.
+        The invariant is that all ranks queue the same saves, so the decision uses only the tree, the request and
+        results that the ranks have compared. `_offered` records how far each request has come, so that a prompt
+        that is computed in chunks offers each block once.
 
         Args:
             origin: Gives the request, its session and SGLang's cache.

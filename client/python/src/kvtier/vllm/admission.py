@@ -170,9 +170,10 @@ class Admitter:
         come to cover the whole prompt. If the decision no longer applies, the attempt ends, which frees its
         place on the node, and a new attempt asks again.
 
-        Neither the wait nor the repetition may starve the request. `must_load` makes it load without a decision
-        after _ANSWER_TIMEOUT, after _MAX_REVISIONS new attempts, while the engine's prefill rate is unknown,
-        and for a handover from a prefill engine.
+        Neither the wait nor the repetition may starve the request. `must_load` makes the request load its whole
+        hit, whatever the node decides, in four cases: after _ANSWER_TIMEOUT, after more than _MAX_REVISIONS new
+        attempts, while the engine's prefill rate is unknown, and for a handover from a prefill engine. A request
+        does not ask at all while an earlier request with mostly the same hit waits for its decision.
         """
         attempt = self.attempt(request)
         decision = attempt.decision
