@@ -27,6 +27,9 @@ HBM_PROMPT_TOKENS = 4096  # prefetches get half of the pool
 LONG_PROMPT_TOKENS = 128 << 10
 IDLE_STEPS = 32  # that are timed before the long load
 DECODED_TOKENS = 4096  # at most, by each request whose steps are timed
+PROMPTS_AHEAD = 4  # of a load in the queue; they occupy the engine until the remaining prompts have arrived
+PROMPTS_BEHIND = 32  # which must outlast even a slow load; most of them are aborted
+QUEUED_ATTEMPTS = 3  # because a spot check may shorten the load
 WAIT_TIMEOUT = 120  # seconds, for saves to end and for a load to take its path
 
 
@@ -184,6 +187,48 @@ class Engine:
             "longest_step_ms": max(steps[load_start:], default=None) if is_loaded else None,
         }
 
+    def load_among_prompts(self, prompt):
+        """Load a prompt from the middle of a queue of equally long prompts, which the engine must compute.
+
+        Returns the prompt's output, the increase of each metric, and checks that the queue lasted for the whole load.
+        """
+        engine = self._llm.llm_engine
+        options = {"temperature": 0, "max_tokens": 1, "detokenize": False}
+
+        # The connector must not look the other prompts up, which would add to its waiting time. Nor must it save
+        # them, which could evict the prompt that is loaded.
+        uncached = vllm.SamplingParams(
+            **options, skip_reading_prefix_cache=True, extra_args={"kv_transfer_params": hits.NOT_STORED}
+        )
+        ahead = [f"ahead-{index}" for index in range(PROMPTS_AHEAD)]
+        behind = [f"behind-{index}" for index in range(PROMPTS_BEHIND)]
+        requests = {name: (hits.random_tokens(len(prompt)), uncached) for name in ahead}
+        requests["loading"] = (prompt, vllm.SamplingParams(**options))
+        requests |= {name: (hits.random_tokens(len(prompt)), uncached) for name in behind}
+
+        before = self.metrics()
+        for name, (tokens, sampling) in requests.items():
+            engine.add_request(name, {"prompt_token_ids": tokens}, sampling)
+
+        # Only a finished request has timestamps, so the first and the last prompt behind the load must finish too.
+        outputs = {}
+        while "loading" not in outputs:
+            outputs |= {output.request_id: output for output in engine.step()}
+        engine.abort_request([name for name in behind[1:-1] if name not in outputs])
+        while engine.has_unfinished_requests():
+            outputs |= {output.request_id: output for output in engine.step()}
+
+        # vLLM serves its queue in order, and schedules a request only after its load. So the load has started after
+        # the previous prompt was scheduled, and has ended before its own request was scheduled.
+        start, end = (outputs[name].metrics.scheduled_ts for name in (ahead[-1], "loading"))
+        first, last = (outputs[name].metrics for name in (behind[0], behind[-1]))
+        checks = {
+            "queued_before_load": last.queued_ts < start,
+            "queued_until_after_load": last.scheduled_ts > end,
+            "computing_during_load": first.scheduled_ts < end,
+        }
+        return outputs["loading"], self.metrics() - before, checks
+
     def metrics(self):
         """Return the counters and gauges, without the prefix "vllm:"."""
         self.generate([[0]], 1)  # they arrive only with a step's outputs
@@ -285,8 +330,40 @@ def path_checks(variant, tokens, cached_tokens, change):
     return checks
 
 
-def measure_long_load(engine, config, rng, args):
-    """Measure how long the load of a long prompt holds up a request that is decoding.
+def measure_bandwidth(engine, prompt, tokens):
+    """Compare the bandwidth of a load in an idle engine with that of the same load while long prompts are queued.
+
+    Prefills compete with a load for the GPU and for Python's interpreter lock. The bytes and seconds are the
+    connector's own counters. Its clock runs in the scheduler, which learns of a load's end only after a step.
+    """
+    alone = engine.load(prompt, tokens)
+    for _ in range(QUEUED_ATTEMPTS):
+        engine.clear_own_cache()
+        output, change, queue_checks = engine.load_among_prompts(prompt)
+        if not change["kvtier_spot_check_tokens"]:
+            break
+
+    load_checks = path_checks("kvtier", tokens, output.num_cached_tokens, change)
+    load_checks["same_bytes"] = change["kvtier_copied_bytes"] == alone.change["kvtier_copied_bytes"]
+    failed = [f"alone: {name}" for name, passed in alone.checks.items() if not passed]
+    failed += [f"queued: {name}" for name, passed in (load_checks | queue_checks).items() if not passed]
+    if failed:
+        return {"not_measured": failed}
+
+    copied = change["kvtier_copied_bytes"]
+    alone_seconds, queued_seconds = alone.change["kvtier_wait_seconds"], change["kvtier_wait_seconds"]
+    return {
+        "bytes": copied,
+        "alone_ms": 1e3 * alone_seconds,
+        "queued_ms": 1e3 * queued_seconds,
+        "alone_gb_per_s": copied / alone_seconds / 1e9,
+        "queued_gb_per_s": copied / queued_seconds / 1e9,
+        "queued_vs_alone": alone_seconds / queued_seconds,
+    }
+
+
+def measure_long_load(engine, variant, config, rng, args):
+    """Measure how long the load of a long prompt holds up a request that is decoding, and kvtier's bandwidth.
 
     Returns the checks of that load, and the measurements. config is vLLM's configuration.
     """
@@ -306,6 +383,8 @@ def measure_long_load(engine, config, rng, args):
     engine.clear_own_cache()
     is_loaded, measured = engine.time_steps_during_load(prompt, tokens, max_tokens=decoded)
     checks["loaded_while_decoding"] = is_loaded
+    if variant == "kvtier":
+        measured["bandwidth"] = measure_bandwidth(engine, prompt, tokens)
     return {f"long load: {name}": passed for name, passed in checks.items()}, measured
 
 
@@ -357,7 +436,7 @@ def measure(llm, variant, args):
         result["decode_tokens_per_s"] = requests * count / statistics.median(seconds)
 
     if variant in ("offloading", "kvtier") and all(load.checks.values()):
-        long_checks, result["long_load"] = measure_long_load(engine, config, rng, args)
+        long_checks, result["long_load"] = measure_long_load(engine, variant, config, rng, args)
         checks |= long_checks
 
     if variant.startswith("kvtier"):

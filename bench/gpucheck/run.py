@@ -26,6 +26,7 @@ from pathlib import Path
 import contexts
 import versions
 
+REPORT_URL = "https://github.com/kvtier/kvtier/issues/new?template=gpu-report.yml"
 HERE = Path(__file__).resolve().parent
 PARTS = ("device", "dma", "none", "offloading", "kvtier", "kvtier_hbm", "in_place", "attention")
 QUICK_PARTS = ("dma", "kvtier")
@@ -248,6 +249,7 @@ def compare_speed(parts):
     speed = {}
     if ours:
         speed["longest_step_during_load_ms"] = ours["long_load"]["longest_step_ms"]
+        speed["load_bandwidth"] = ours["long_load"]["bandwidth"]
     if ours and none:
         speed["decode_vs_none"] = ours["decode_tokens_per_s"] / none["decode_tokens_per_s"]
     if ours and offloading:
@@ -255,6 +257,18 @@ def compare_speed(parts):
         decode = speed["decode_vs_offloading"] = ours["decode_tokens_per_s"] / offloading["decode_tokens_per_s"]
         speed["on_a_par"] = load <= MAX_LOAD_RATIO and decode >= MIN_DECODE_RATIO
     return speed
+
+
+def describe_bandwidth(bandwidth):
+    """Return the line about a load's bandwidth. bandwidth is None unless the part "kvtier" has passed."""
+    if bandwidth is None:
+        return "not measured, because the part kvtier has not passed"
+    if "not_measured" in bandwidth:
+        return f"not measured, because these conditions were not met: {', '.join(bandwidth['not_measured'])}"
+    return (
+        f"{bandwidth['alone_gb_per_s']:.3g} GB/s alone, {bandwidth['queued_gb_per_s']:.3g} GB/s while long prompts "
+        f"are queued (ratio {bandwidth['queued_vs_alone']:.2g})"
+    )
 
 
 def summarize(parts, context_reasons, args):
@@ -274,6 +288,7 @@ def summarize(parts, context_reasons, args):
     form = f"{'quick' if args.quick else 'full'} {'rehearsal without a GPU' if args.rehearse else 'check'}"
     return {
         "verdict": f"{form} {'FAILED' if failures else 'passed'}",
+        "send_to": REPORT_URL,
         "failures": failures,
         "missing_baselines": missing_baselines,
         "attention_verdict": "not checked" if attention == ["skipped"] else "FAILED" if attention else "passed",
@@ -329,8 +344,11 @@ def main():
         print(f"contexts of {name}: {reason}", file=sys.stderr)
     for reason in summary["missing_baselines"]:
         print(f"not compared with {reason}", file=sys.stderr)
+    print(f"load bandwidth: {describe_bandwidth(summary['speed'].get('load_bandwidth'))}", file=sys.stderr)
     print(f"attention kernels: {summary['attention_verdict']}", file=sys.stderr)
     print(summary["verdict"], *summary["failures"], sep="\n  ", file=sys.stderr)
+    if not args.rehearse:
+        print(f"Please remove any secrets from report.json, and send it to {REPORT_URL}", file=sys.stderr)
     sys.exit(1 if summary["failures"] else 0)
 
 

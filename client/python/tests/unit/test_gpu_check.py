@@ -62,6 +62,23 @@ def test_only_a_baseline_may_fail(run: Any, part: str, failure: str, passes: boo
     assert summary["missing_baselines" if passes else "failures"] == [f"{part}: {failure}"]
 
 
+def test_report_names_an_issue_form_that_exists(run: Any) -> None:
+    form = run.summarize({}, {}, run.parse_args([]))["send_to"].partition("?template=")[2]
+    assert (ROOT / ".github/ISSUE_TEMPLATE" / form).is_file()
+
+
+@pytest.mark.parametrize(
+    ("bandwidth", "expected"),
+    [
+        (None, "not measured, because the part kvtier"),
+        ({"not_measured": ["queued: loaded"]}, "were not met: queued: loaded"),
+        ({"alone_gb_per_s": 20, "queued_gb_per_s": 5, "queued_vs_alone": 0.25}, "20 GB/s alone, 5 GB/s while"),
+    ],
+)
+def test_bandwidth_is_shown_only_if_it_was_measured(run: Any, bandwidth: Any, expected: str) -> None:
+    assert expected in run.describe_bandwidth(bandwidth)
+
+
 @pytest.mark.parametrize("separator", [[], ["--"]])
 def test_other_flags_go_to_the_engine(run: Any, separator: list[str]) -> None:
     flags = ["--quantization", "fp8", "--attention-config", '{"backend": "FLASHINFER"}', "-dcp", "8"]

@@ -242,6 +242,9 @@ def test_gpu_check_rehearsal(package: Path, monkeypatch: pytest.MonkeyPatch) -> 
     long_load = report["parts"]["kvtier"]["long_load"]
     assert long_load["loaded_tokens"] >= 0.98 * long_load["prompt_tokens"]
     assert report["speed"]["longest_step_during_load_ms"] == long_load["longest_step_ms"] is not None
+    bandwidth = report["speed"]["load_bandwidth"]
+    assert "not_measured" not in bandwidth, bandwidth
+    assert bandwidth["bytes"] == long_load["prompt_tokens"] // 32 * 32 * 2048  # 4 layers, each with one 16-bit head
 
     monkeypatch.syspath_prepend(package)
     import run
