@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import engine_flags
+import prometheus_client
 import torch
 import transformers
 import vllm
@@ -233,11 +234,18 @@ class Engine:
         """Return the counters and gauges, without the prefix "vllm:"."""
         self.generate([[0]], 1)  # they arrive only with a step's outputs
         values = Counter()
-        for metric in self._llm.get_metrics():
-            name = metric.name.removeprefix("vllm:")
-            if cause := metric.labels.get("cause"):
-                name += f"_{cause}"
-            values[name] += getattr(metric, "value", 0)
+
+        # LLM.get_metrics reads the same registry, but truncates counters to integers, even those of seconds.
+        for metric in prometheus_client.REGISTRY.collect():
+            if not metric.name.startswith("vllm:"):
+                continue
+            for sample in metric.samples:
+                if sample.name not in (metric.name, f"{metric.name}_total"):
+                    continue
+                name = metric.name.removeprefix("vllm:")
+                if cause := sample.labels.get("cause"):
+                    name += f"_{cause}"
+                values[name] += sample.value
         return values
 
     def clear_own_cache(self):
@@ -311,7 +319,7 @@ def to_answer(output, change):
     steps = output.outputs[0].logprobs[: hits.NEW_TOKENS]
     logprobs = [{str(token): candidate.logprob for token, candidate in step.items()} for step in steps]
     has_nan = any(math.isnan(value) for step in logprobs for value in step.values())
-    return hits.Answer(output.num_cached_tokens, change["kvtier_hit_tokens"], [] if has_nan else logprobs)
+    return hits.Answer(output.num_cached_tokens, int(change["kvtier_hit_tokens"]), [] if has_nan else logprobs)
 
 
 def path_checks(variant, tokens, cached_tokens, change):
@@ -353,7 +361,7 @@ def measure_bandwidth(engine, prompt, tokens):
     copied = change["kvtier_copied_bytes"]
     alone_seconds, queued_seconds = alone.change["kvtier_wait_seconds"], change["kvtier_wait_seconds"]
     return {
-        "bytes": copied,
+        "bytes": int(copied),
         "alone_ms": 1e3 * alone_seconds,
         "queued_ms": 1e3 * queued_seconds,
         "alone_gb_per_s": copied / alone_seconds / 1e9,
