@@ -106,7 +106,9 @@ func (s *runbookSite) runRunbook(runbook string) {
 	}
 
 	// Runbooks leave a loop with "|| break" when a step fails. Make that fail the test.
-	s.run(runbook, strings.ReplaceAll(script.String(), "|| break", "|| exit 1"))
+	// The simulated servers have no drives, so their caches go below their own /var/lib.
+	forSite := strings.NewReplacer("|| break", "|| exit 1", "/mnt/nvme", "/var/lib/nvme")
+	s.run(runbook, forSite.Replace(script.String()))
 }
 
 // startStore serves the bucket of install.md, and gives the operator its AWS files.
