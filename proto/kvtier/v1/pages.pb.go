@@ -1298,7 +1298,10 @@ type Welcome struct {
 	// Id of the node's cluster. Empty: it is standalone or has not joined yet.
 	Cluster string `protobuf:"bytes,17,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	// The node is in no cluster and does not wait to join one.
-	Standalone    bool `protobuf:"varint,18,opt,name=standalone,proto3" json:"standalone,omitempty"`
+	Standalone bool `protobuf:"varint,18,opt,name=standalone,proto3" json:"standalone,omitempty"`
+	// The most bytes of pages that the tenant can store in this node's RAM and on its disks, within its quotas.
+	// It includes an object store to which all blocks are written, but not the node's peers.
+	CapacityBytes uint64 `protobuf:"varint,19,opt,name=capacity_bytes,json=capacityBytes,proto3" json:"capacity_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1422,6 +1425,13 @@ func (x *Welcome) GetStandalone() bool {
 		return x.Standalone
 	}
 	return false
+}
+
+func (x *Welcome) GetCapacityBytes() uint64 {
+	if x != nil {
+		return x.CapacityBytes
+	}
+	return 0
 }
 
 // Purged announces a purge of any namespace. See ReserveRequest.began_after.
@@ -5341,7 +5351,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\bstopping\x18\v \x01(\v2\x13.kvtier.v1.StoppingH\x00R\bstopping\x120\n" +
 	"\x05abort\x18\f \x01(\v2\x18.kvtier.v1.AbortResponseH\x00R\x05abort\x12+\n" +
 	"\x06purged\x18\r \x01(\v2\x11.kvtier.v1.PurgedH\x00R\x06purgedB\t\n" +
-	"\amessage\"\xc4\x03\n" +
+	"\amessage\"\xeb\x03\n" +
 	"\aWelcome\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5361,7 +5371,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\acluster\x18\x11 \x01(\tR\acluster\x12\x1e\n" +
 	"\n" +
 	"standalone\x18\x12 \x01(\bR\n" +
-	"standalone\"+\n" +
+	"standalone\x12%\n" +
+	"\x0ecapacity_bytes\x18\x13 \x01(\x04R\rcapacityBytes\"+\n" +
 	"\x06Purged\x12!\n" +
 	"\flatest_purge\x18\x01 \x01(\x04R\vlatestPurge\"\xca\x01\n" +
 	"\x05Arena\x12#\n" +
