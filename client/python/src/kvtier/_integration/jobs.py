@@ -58,6 +58,7 @@ class LoadJob:
     rows: list[int] | None = None  # if blocks without pages are left out: each hash's distance from block `first`
     turn: Turn | None = None  # None for a spot check, which no request waits for
     is_transfer: bool = False  # a prefill engine has handed the prompt over, so the load is no hit
+    counted: bool = True  # in the node's served tokens; False for a spot check, whose block the engine computes
 
     def only_rows(self, rows: list[int]) -> LoadJob:
         """Return the same load with only some of its hashes. rows ascend, and include the last one."""

@@ -227,6 +227,7 @@ class SpotChecker:
             in_memory=False,
             keeps_prefix=False,
             sources=spot_check.sources,
+            counted=False,
         )
 
     def cancel(self, request_id: str) -> None:

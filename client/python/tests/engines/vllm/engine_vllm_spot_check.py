@@ -98,6 +98,13 @@ def status(node: Node) -> str:
 # Correct pages.
 
 
+def test_node_does_not_count_a_spot_checked_block_as_served(spot_checking: Start, node: Node) -> None:
+    engine = spot_checking()
+    assert one_by_one(engine, prompts(1) * 2) == [0, SPOT_CHECKED]
+    assert outcomes(engine) == (1, 0, 0)
+    assert f" {SPOT_CHECKED} from ram" in status(node)
+
+
 @pytest.mark.parametrize("parallel", [{}, PARALLEL], ids=["one rank", "tp2 pp2"])
 @pytest.mark.parametrize("model", ["full", "window", "full+window", "mla", "full+chunked", "two block sizes"])
 def test_first_hit_is_spot_checked(spot_checking: Start, model: str, parallel: dict[str, int]) -> None:
