@@ -95,7 +95,10 @@ func findCommonStop(prompts []promptStop) (common CommonStop, exists bool) {
 	for _, prompt := range prompts {
 		common.MissedTokens += prompt.missed
 	}
-	stops := slices.DeleteFunc(prompts, func(stop promptStop) bool { return stop.unmatched == 0 })
+
+	// A prompt that stops at position 0 shares nothing with any other. Prompts that never repeat look like that, and
+	// nothing is wrong with their client.
+	stops := slices.DeleteFunc(prompts, func(stop promptStop) bool { return stop.unmatched == 0 || stop.position == 0 })
 
 	// If the prompts with a majority of the tokens stop close together, the median is one of them.
 	common.Token = weightedMedianPosition(stops)

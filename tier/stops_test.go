@@ -62,6 +62,19 @@ func TestCommonStops(t *testing.T) {
 	}
 }
 
+func TestPromptsThatNeverRepeatHaveNoCommonStop(t *testing.T) {
+	t.Parallel()
+	cache := openCache(t, singlePartNamespace(pageBytes), 4*mib, tier.Config{})
+	for i := range 40 {
+		e := engineCalls{cache, promptHashes(i, 20)}
+		e.lookup(tier.FetchRequest{})
+		cache.putPrefix(e.hashes)
+	}
+	if got := cache.CommonStops(); len(got) > 0 {
+		t.Errorf("got %+v, want none", got)
+	}
+}
+
 // A prompt that misses for lack of a window still matches as far as its full attention is stored.
 func TestMissingWindowDoesNotMoveTheStop(t *testing.T) {
 	t.Parallel()

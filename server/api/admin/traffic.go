@@ -63,8 +63,8 @@ func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 // client that changes its prefix from requests that share only a system prompt.
 func describeCommonStop(stop tier.CommonStop) string {
 	return fmt.Sprintf("model %q of tenant %q: %d of the last %d prompts stop matching a stored prefix near token %d; "+
-		"they cause %d of %d missed tokens; "+
-		"if they should share more, see docs/troubleshooting.md#prompts-stop-matching-at-one-position",
+		"their new text has %d of the %d missed tokens. That is normal if they share only a system prompt; "+
+		"otherwise, see docs/troubleshooting.md#prompts-stop-matching-at-one-position",
 		stop.Model, stop.Tenant, stop.Stopped, stop.Prompts, stop.Token, stop.StoppedTokens, stop.MissedTokens)
 }
 
