@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"net"
 	"net/http"
 	"strings"
 
@@ -27,7 +28,8 @@ type HTTPAuthenticator struct {
 	Accounts          *Accounts
 	Certs             *CertReloader // nil without TLS
 	RequireClientCert bool
-	UntrustedUIDs     bool // see Credentials.UntrustedUID
+	HTTPSAddress      string // where a client can present a certificate; empty if nowhere
+	UntrustedUIDs     bool   // see Credentials.UntrustedUID
 }
 
 // credentialsKey is the context key of an HTTP request's Credentials.
@@ -71,8 +73,7 @@ func (h HTTPAuthenticator) Authorize(
 			return ctx, err
 		}
 	case h.RequireClientCert:
-		return ctx, denied("this node requires a client certificate, even with a token (tls.client-auth); " +
-			"set https-listen, and present the certificate there")
+		return ctx, h.denyWithoutCertificate()
 	case admitsLocalUsers && isLoopbackHost(r.Host):
 		// The node has no tokens, so identify local users by UID, as on the Unix socket. Checking the
 		// Host header excludes web pages that reach this listener by DNS rebinding.
@@ -89,6 +90,17 @@ func (h HTTPAuthenticator) Authorize(
 			"to admit others, configure a token with the read-only or operator role")
 	}
 	return context.WithValue(NewContext(ctx, &caller), credentialsKey{}, creds), err
+}
+
+// denyWithoutCertificate returns the error for plain HTTP, and says where a certificate would be accepted. The console
+// recognizes the first words, and then does not ask for a token.
+func (h HTTPAuthenticator) denyWithoutCertificate() error {
+	const cause = "this node requires a client certificate, even with a token (tls.client-auth)"
+	_, port, err := net.SplitHostPort(h.HTTPSAddress)
+	if err != nil {
+		return denied("%s; set https-listen, and present the certificate there", cause)
+	}
+	return denied("%s; connect to its port %s with HTTPS, and present the certificate there", cause, port)
 }
 
 // crossOrigin recognizes a browser's cross-origin requests by their headers.

@@ -15,6 +15,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -379,6 +380,21 @@ func TestDrainProgress(t *testing.T) {
 	ui.waitForText(`n2 \w* ?drained`)
 	ui.open("migrations")
 	ui.waitForText(`Drain n2 done [\d.]+ MiB copied 1`, "No session is migrating", "session moved default/long-chat")
+}
+
+// If the node requires a client certificate, the console says where to present it, and asks for no token.
+func TestCertificateIsRequired(t *testing.T) {
+	t.Parallel()
+	args := httpsArgs(t)
+	authority := args[slices.Index(args, "--tls-cert")+1] // any certificate will do, because the browser presents none
+	node := startNodes(t, 1, true /* standalone */, append(args, "--tls-ca", authority, "--tls-client-auth")...)[0]
+
+	tab := openTab(t, consoleURL(node))
+	tab.waitForText("A client certificate is required", `connect to its port \d+ with HTTPS`)
+	if tab.eval(`document.getElementById("token").checkVisibility()`) != "false" {
+		t.Error("the console asks for a token, which cannot work")
+	}
+	tab.checkLayout("certificate")
 }
 
 // The console shows nothing without an administrator's token, and shows hostile names as text.

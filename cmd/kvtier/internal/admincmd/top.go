@@ -68,8 +68,9 @@ func newTop(out *cli.Output) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "top",
 		Short: "Show a live view of nodes, traffic, migrations and drains",
-		Long: `Show how full each node's tiers are, its engines and traffic, and the progress of drains,
-rebalances and migrations. Remote traffic is what nodes read from peers and the object store.
+		Long: `Show how full each node's tiers are, its traffic, and the progress of drains, rebalances
+and migrations. Remote traffic is what nodes read from peers and the object store. CLIENTS counts
+the connections from engines: vLLM has one for its scheduler and one for each worker.
 Press q to quit. With --once, or without a terminal, print a single sample.`,
 		Example: "  kvtier top\n  kvtier top --interval 5s\n  kvtier top --once -o json",
 		Args:    cli.NoArgs,
@@ -226,7 +227,7 @@ const (
 func printTop(out *cli.Output, sample *topOutput) error {
 	total := &sample.Traffic
 	fmt.Fprintf(out.W, "%s  %s (* is the leader), %s, %s\n", time.Now().Format(time.TimeOnly),
-		units.Count(len(sample.Nodes), "node"), units.Count(int(total.Attachments), "engine"),
+		units.Count(len(sample.Nodes), "node"), units.Count(int(total.Attachments), "client"),
 		units.Count(int(total.Leases), "lease"))
 	fmt.Fprintf(out.W, "%.0f fetches/s, %.0f blocks/s hit (%.0f%%), %s/s remote\n\n",
 		total.FetchesPerSecond, total.HitBlocksPerSecond, 100*total.HitRate,
@@ -259,7 +260,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 			fmt.Sprintf("%.0f%%", 100*n.Current.HitRate),
 		})
 	}
-	if err := out.Table(strings.Fields("node state hbm ram nvme engines fetches/s hits"), rows); err != nil {
+	if err := out.Table(strings.Fields("node state hbm ram nvme clients fetches/s hits"), rows); err != nil {
 		return err
 	}
 

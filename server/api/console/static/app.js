@@ -97,7 +97,7 @@ function render() {
   page.render();
 }
 
-/** Removes all data from the screen and asks for a token. */
+/** Removes all data from the screen, and asks for a token or for a certificate. */
 function showSignIn(reason) {
   if (!page) {
     return;
@@ -105,6 +105,13 @@ function showSignIn(reason) {
   closePage();
   [cluster.nodes, cluster.status, cluster.health].forEach((feed) => feed.stop());
   ["nav", "identity", "banners"].forEach((id) => byID(id).replaceChildren());
+
+  // No token can replace the certificate. The words are those of denyWithoutCertificate in server/auth.
+  if (reason.includes("this node requires a client certificate")) {
+    byID("certificate-denial").textContent = `Not signed in: ${reason}.`;
+    byID("needs-certificate").hidden = false;
+    return;
+  }
 
   byID("denial").textContent = `${token.get() ? "The token was rejected" : "Not signed in"}: ${reason}.`;
   byID("denial").className = token.get() ? "note" : "muted";

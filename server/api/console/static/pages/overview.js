@@ -93,7 +93,7 @@ function quorumText() {
 
 function tiles(nodes) {
   const responding = nodes.filter(cluster.isResponding);
-  const engines = sum(responding, (node) => node.traffic.attachments);
+  const attachments = sum(responding, (node) => node.traffic.attachments);
   const total = responding.reduce((all, node) => accumulate(all, usageCounters(node.traffic.usage)), usageCounters());
   const recent = recentDeltas();
   const [state, tone] = cluster.clusterState();
@@ -102,7 +102,7 @@ function tiles(nodes) {
   return el(
     "div.tiles",
     tile("Cluster", state, quorumText(), tone),
-    tile("Nodes responding", `${responding.length} of ${nodes.length}`, `${plural(engines, "engine")} attached`),
+    tile("Nodes responding", `${responding.length} of ${nodes.length}`, plural(attachments, "engine connection")),
     tile("Token hit rate", percent(recent.usage.hits / recent.usage.tokens), period),
     tile("Prompt tokens per second", perSecondRecently, period),
     tile("Fetch latency, p99", duration(latencyQuantile(recent, 0.99)), period),
@@ -146,7 +146,7 @@ function nodeTable(nodes) {
     ...tierColumns,
     ...poolColumns,
     ["Hit rate", ifResponding((node) => percent(hitRate("hits")(recentDeltas(node.node)))), "number"],
-    ["Engines", ifResponding((node) => count(node.traffic.attachments)), "number"],
+    ["Engine connections", ifResponding((node) => count(node.traffic.attachments)), "number"],
   ]);
 }
 
