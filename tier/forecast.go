@@ -116,7 +116,11 @@ func (f *fetch) decideLocked(reads *readPlan, certainRows int, maxWait time.Dura
 
 	if decision.Declined {
 		decision.Blocks = certainRows
-		rows := reads.rows[slowest]
+	}
+
+	// A load can be declined for the sake of an overtaken one although no source has a measured rate. No source is
+	// the slowest then, and there is no rate to correct.
+	if rows := reads.rows[slowest]; decision.Declined && len(rows) > 0 {
 		f.remeasureLocked(slowest, rows, reads.bytes[slowest]/int64(len(rows)))
 	}
 	loads.admit(&f.req, f.sampleChain(reads, decision.Blocks), reads.ownBytes(decision.Blocks), now)
