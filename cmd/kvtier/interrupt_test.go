@@ -286,7 +286,7 @@ func TestKilledCommandsContinue(t *testing.T) {
 		t.Errorf("second drain command: exit %d, want a completed drain\n%s%s", code, out, stderr)
 	}
 
-	if n := cluster.nodeState("n1"); n != "left" {
-		t.Errorf("the node is %s after the drain, want left", n)
+	if n := cluster.nodeState("n1"); n != "drained" {
+		t.Errorf("the node is %s after the drain, want drained", n)
 	}
 }

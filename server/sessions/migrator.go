@@ -362,7 +362,7 @@ func (m *migrator) startLocal(
 		return nil, fmt.Errorf("node %s is down; start it or choose another: %w", node.Name, paging.ErrUnavailable)
 	case node.State != kvtierv1.NodeState_NODE_STATE_UP:
 		return nil, fmt.Errorf("node %s (%s) accepts no sessions; choose another or run \"kvtier undrain %s\": %w",
-			node.Name, dirstate.NodeStateName(node.State), node.Name, paging.ErrUnavailable)
+			node.Name, node.StateName(), node.Name, paging.ErrUnavailable)
 	case node.DirectoryOnly():
 		return nil, directoryOnlyError(node.Name)
 	case node.Stopping():

@@ -46,7 +46,8 @@ rebalance:
   # Further flags for "kvtier rebalance apply", such as [--max-bandwidth=1GiB/s].
   applyArgs: []
 
-# Size of the RAM tier.
+# Size of the RAM tier. The default only suits a trial: RAM and disks together must be larger than
+# the KV cache in the server's GPUs. A server with 8 GPUs typically gets 512Gi.
 ram: 16Gi
 # The node's requests and limits. Its CPU request and its memory are derived from ram and disks unless
 # you set them; see docs/guides/kubernetes.md.

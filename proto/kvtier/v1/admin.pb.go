@@ -2992,7 +2992,8 @@ type NodeStatus struct {
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// Incremented at each start of the node.
 	Incarnation uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// State in the directory: "up", "down", "draining", "left", or "unknown" if it has no record.
+	// State in the directory: "up", "down", "draining", "drained", "left" after a clean stop without a
+	// drain, or "unknown" if it has no record.
 	State string `protobuf:"bytes,4,opt,name=state,proto3" json:"state,omitempty"`
 	// When it entered that state. Absent: unknown.
 	Since *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`
@@ -3285,7 +3286,7 @@ func (x *NodeStatus) GetSpaceProblem() string {
 // NodeTraffic holds a node's current load and its counters since startup.
 type NodeTraffic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Engines that are attached.
+	// Attachments. An engine usually has several, such as one for its scheduler and one for each worker.
 	Attachments uint32 `protobuf:"varint,1,opt,name=attachments,proto3" json:"attachments,omitempty"`
 	// Leases that they hold.
 	Leases uint64 `protobuf:"varint,2,opt,name=leases,proto3" json:"leases,omitempty"`

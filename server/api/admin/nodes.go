@@ -110,7 +110,7 @@ func (s *Service) knownNodes() map[ids.NodeID]*kvtierv1.NodeStatus {
 				Node:        node.ID[:],
 				Name:        node.Name,
 				Incarnation: uint64(node.Incarnation),
-				State:       dirstate.NodeStateName(node.State),
+				State:       node.StateName(),
 				Since:       timestamppb.New(time.UnixMilli(node.SinceMillis)),
 				PeerAddress: node.PeerAddress,
 				RpcAddress:  node.RPCAddress,

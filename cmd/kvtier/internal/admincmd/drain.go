@@ -68,19 +68,19 @@ func newDrain(out *cli.Output, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
 		Short: "Move sessions and the most valuable blocks off a node",
-		Long: `Prepare a node to stop without losing sessions or the quorum. It is cordoned, and its
-sessions and its vote move to other nodes. Its blocks are offered to them,
-hottest first, and displace only blocks of less worth. The node is then marked as drained.
-It keeps serving until you stop it, and stays drained, even after a restart, until you run
-kvtier undrain.
+		Long: `Prepare a node to stop without losing sessions or the quorum. The node is cordoned, which means
+that it gets no new sessions. Its sessions and its vote move to other nodes. It then copies its
+blocks to those nodes, hottest first. A full node accepts a block only in place of a less
+valuable one. The drained node keeps serving until you stop it. It stays drained, even after a
+restart, until you run kvtier undrain.
 
 Exit code 0 means that the node is safe to stop, even if blocks were left behind. The result
-lists those by tenant, cause and idle time. After a failure, the node stays cordoned.
+lists those blocks by tenant, cause and idle time. After a failure, the node stays cordoned.
 Draining a drained node checks the quorum again, and moves what has arrived since.
 
-The deadline counts from the start of the drain. The default one only ends the offers, and
-does not apply to the last node's upload. If you set a deadline, the drain also fails when
-sessions remain at that time.
+The deadline counts from the start of the drain. By default, it only stops the copying of blocks
+to other nodes, and the last node of a cluster still finishes its upload to the object store. If
+you set a deadline yourself, the drain also fails if sessions remain at that time.
 
 The drain continues if this command is interrupted. Use --status to check on it, or run
 drain again to change its limits.`,
@@ -184,7 +184,7 @@ func drain(
 
 	// A node that is cut off must not vouch for a drained one, which may have been undrained since.
 	isDrained := slices.ContainsFunc(nodes, func(n *kvtierv1.NodeStatus) bool {
-		return n.State == "left" && (n.Name == node || hex.EncodeToString(n.Node) == node)
+		return isOutOfService(n) && (n.Name == node || hex.EncodeToString(n.Node) == node)
 	})
 	if err := cli.RequireCurrent(a); err != nil && isDrained {
 		return err
@@ -323,7 +323,7 @@ func printProposal(out *cli.Output, p *kvtierv1.PlanProposal, nodes nodeList) {
 	}
 
 	for _, u := range p.Unplaced[:min(len(p.Unplaced), maxShownSteps)] {
-		outcome, subject := "to offer", "blocks that no other node holds"
+		outcome, subject := "to copy", "blocks that no other node holds"
 		switch {
 		case u.Session != "":
 			outcome, subject = "not placed", "session "+u.Session

@@ -27,9 +27,11 @@ func newHealth(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Long: `Check the whole cluster, and exit with 0 only if it is healthy: it has a quorum, every voter
 works, every node is ready or is drained and stopped, no link between nodes is broken, and every
 session's block hashes have two copies. Each node tests its links every few seconds with a 64 KiB
-transfer. An absent node with never-vote does not fail the check. If a tenant has a maximum age, a
-node whose clock is over a minute from most of its peers' does. A node that a drain has cordoned,
-or whose data directory is running out of space, only causes a warning.
+transfer. If a tenant has a maximum age, the check also fails when a node's clock differs from
+most other clocks by more than a minute.
+
+The check does not fail if a node with never-vote is absent. It only warns of a node that a drain
+has cordoned, or whose data directory is running out of space.
 
 The failure tolerance is the number of voters that can fail without a loss of quorum. It is 0
 in a healthy cluster of one or two nodes.`,

@@ -96,7 +96,7 @@ func nodesToVerify(ctx context.Context, a *admin.Client, name string) ([]nodeVer
 	}
 
 	if name == "" {
-		nodes = slices.DeleteFunc(nodes, func(n *kvtierv1.NodeStatus) bool { return n.State == "left" && !n.InGossip })
+		nodes = slices.DeleteFunc(nodes, func(n *kvtierv1.NodeStatus) bool { return isOutOfService(n) && !n.InGossip })
 	} else {
 		id, err := nodeList(nodes).find(name)
 		if err != nil {

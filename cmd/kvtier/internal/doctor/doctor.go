@@ -31,7 +31,7 @@ settings, and your flags override them. With --config, or without a running node
 settings that serve would use. The limits on memory and files are those of doctor's own process.
 
 Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if any fails.`,
-		Example: "  kvtier doctor\n  kvtier doctor --ram 1TiB --nvme 6TiB --dir /mnt/nvme/kvtier",
+		Example: "  kvtier doctor\n  kvtier doctor --ram 512GiB --nvme 7TB --dir /mnt/nvme0/kvtier",
 		Args:    cli.NoArgs,
 	}
 

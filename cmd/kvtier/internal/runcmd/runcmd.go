@@ -38,14 +38,16 @@ func Command(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Use:   "run [flags] -- COMMAND...",
 		Short: "Run an engine with a cache",
 		Long: `Run a command with a node's address in KVTIER_SOCKET. If the command starts vLLM or SGLang,
-the arguments that connect it to the node are added and printed. Yours are never overridden.
+kvtier adds the arguments that connect the engine to the node, and prints them. It never
+overrides an argument that you have given.
 
-With --socket or KVTIER_SOCKET, the command uses that node. Otherwise a private node starts with
-the given settings. When the command ends, that node flushes its pages to disk, so that the next
-run hits, and one line reports the tokens served from the cache.
+With --socket or KVTIER_SOCKET, the command uses that node. Otherwise, kvtier starts a private
+node with the given settings. Make --ram and --nvme together larger than the KV cache in the GPUs.
+When the command ends, the private node flushes its pages to disk for the next run, and kvtier
+prints how many tokens were served from the cache.
 
-Signals, the terminal and the exit code are the command's.`,
-		Example: "  kvtier run --ram 16GiB --nvme 200GiB -- vllm serve MODEL\n" +
+The command receives the signals and controls the terminal, and kvtier exits with its exit code.`,
+		Example: "  kvtier run --ram 512GiB --nvme 7TB --dir /mnt/nvme0/kvtier -- vllm serve MODEL\n" +
 			"  kvtier run --dry-run -- python -m sglang.launch_server --model-path MODEL",
 	}
 

@@ -130,8 +130,17 @@ func (s *State) Claims() int64 { return s.claims.count }
 // NowMillis returns the state machine's clock: the latest timestamp of any command.
 func (s *State) NowMillis() int64 { return s.nowMillis }
 
-// NodeStateName returns the display name of a node state.
-func NodeStateName(s kvtierv1.NodeState) string {
+// StateName returns the node's state as operators see it. The directory records a drained node as having left,
+// because both publish no blocks, but a drained node may well be running.
+func (n *Node) StateName() string {
+	if n.Drained() && n.State == kvtierv1.NodeState_NODE_STATE_LEFT {
+		return "drained"
+	}
+	return nodeStateName(n.State)
+}
+
+// nodeStateName returns the display name of a node state.
+func nodeStateName(s kvtierv1.NodeState) string {
 	switch s {
 	case kvtierv1.NodeState_NODE_STATE_UP:
 		return "up"

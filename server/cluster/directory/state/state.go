@@ -262,7 +262,7 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 // changeNodeState changes a node's state and records the change in the audit log.
 func (s *State) changeNodeState(n *Node, state kvtierv1.NodeState) {
 	if n.State != state {
-		s.audit(clusterRequester, "node "+NodeStateName(state), s.nodeDisplayName(n.ID[:]), "")
+		s.audit(clusterRequester, "node "+nodeStateName(state), s.nodeDisplayName(n.ID[:]), "")
 		n.State = state
 		n.SinceMillis = s.nowMillis
 	}
