@@ -566,3 +566,18 @@ func TestUrgentHitsTimeOutNoAdmittedLoad(t *testing.T) {
 		}
 	})
 }
+
+// An urgent hit is declined for the sake of an old load, although the disk has no rate and so no forecast.
+func TestLoadIsDeclinedWithoutAForecast(t *testing.T) {
+	withHitsOnDisk(t, 2, 128*mib, func(t *testing.T, cache *testCache) {
+		cache.admit(1, dueIn(1, time.Hour), 0)
+		urgent := *cache
+		urgent.write.Engine = cache.AddEngine()
+		time.Sleep(7 * time.Minute)
+		defer cache.startLoads(1, 1, time.Hour).Wait()
+
+		if got := urgent.admit(2, dueIn(2, 0), time.Minute); !got.Declined || got.Forecast != 0 {
+			t.Errorf("got %+v, want a declined load without a forecast", got)
+		}
+	})
+}
