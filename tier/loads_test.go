@@ -99,13 +99,13 @@ func (cache *testCache) admit(prompt int, load tier.Load, maxWait time.Duration)
 	if cache.write.Engine == 0 {
 		cache.write.Engine = cache.AddEngine()
 	}
-	admission, err := cache.AdmitLoad(cache.t.Context(), tier.FetchRequest{
+	decision, err := cache.AdmitLoad(cache.t.Context(), tier.FetchRequest{
 		Namespace: cache.nsID, Hashes: promptHashes(prompt, hitBlocks), Load: load, Engine: cache.write.Engine,
 	}, maxWait)
 	if err != nil {
 		cache.t.Fatal(err)
 	}
-	return admission
+	return decision
 }
 
 // hitsUntil returns the forecast for a prompt in hits, rounded. It admits nothing.

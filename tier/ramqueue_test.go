@@ -11,13 +11,13 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-const admissionPageBytes = 64 << 10
+const queuePageBytes = 64 << 10
 
 // openWithPromptsOnDisk returns a cache with RAM for 64 blocks, and prompts that are only on its disk.
 func openWithPromptsOnDisk(t *testing.T, prompts, blocks int) (*testCache, [][]paging.BlockHash) {
 	cache := openCache(
 		t,
-		singlePartNamespace(admissionPageBytes),
+		singlePartNamespace(queuePageBytes),
 		4*mib,
 		tier.Config{},
 		tiertest.NewMap(64*mib),
@@ -62,7 +62,7 @@ func TestWaitingLoadHoldsNothing(t *testing.T) {
 		result := make(chan *tier.PinnedPages, 1)
 		go func() { result <- cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: chains[1]}) }()
 		synctest.Wait()
-		if got := cache.Metrics().LeasedBytes; len(result) > 0 || got != 32*admissionPageBytes {
+		if got := cache.Metrics().LeasedBytes; len(result) > 0 || got != 32*queuePageBytes {
 			t.Fatalf("%d bytes are pinned and %d fetches ended, want only the first lease", got, len(result))
 		}
 
@@ -167,7 +167,7 @@ func TestRestOfPromptIsKeptWhileItLoads(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			disk := tiertest.NewMap(8 * mib)
-			cache := openCache(t, singlePartNamespace(admissionPageBytes), 4*mib, tier.Config{DiskPolicy: "lru"}, disk)
+			cache := openCache(t, singlePartNamespace(queuePageBytes), 4*mib, tier.Config{DiskPolicy: "lru"}, disk)
 			hashes := promptHashes(1, 32)
 			cache.putOnDiskOnly(hashes)
 

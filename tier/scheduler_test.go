@@ -110,8 +110,8 @@ func TestBurstDoesNotHideASlowDisk(t *testing.T) {
 			time.Sleep(3 * time.Second)
 			burstPages.Store(2)
 			req := tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(round, 64), Load: dueIn(1+round, 0)}
-			if admission, err := cache.AdmitLoad(t.Context(), req, time.Second); err != nil || !admission.Declined {
-				t.Errorf("round %d: got %+v and the error %v, want the load declined", round, admission, err)
+			if decision, err := cache.AdmitLoad(t.Context(), req, time.Second); err != nil || !decision.Declined {
+				t.Errorf("round %d: got %+v and the error %v, want the load declined", round, decision, err)
 			}
 		}
 	})

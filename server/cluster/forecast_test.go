@@ -51,11 +51,11 @@ func (node *testNode) mustLoad(req tier.FetchRequest) {
 
 func (node *testNode) admit(req tier.FetchRequest, maxWait time.Duration) tier.LoadDecision {
 	req.Engine = node.Tiers.AddEngine()
-	admission, err := node.Tiers.AdmitLoad(node.tc.T.Context(), req, maxWait)
+	decision, err := node.Tiers.AdmitLoad(node.tc.T.Context(), req, maxWait)
 	if err != nil {
 		node.tc.T.Fatal(err)
 	}
-	return admission
+	return decision
 }
 
 func withRoomForHits(tc *testCluster) { tc.RAMMiB, tc.DiskMiB = 256, 256 }
@@ -112,9 +112,9 @@ func TestLoadFromABusyPeer(t *testing.T) {
 func TestOneReadersQueueDoesNotDegradeAPeer(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, withRoomForHits, func(t *testing.T, tc *testCluster) {
-		const hits, window = 8, 256
+		const hits, chunk = 8, 256
 		reader, holder, idle := tc.Nodes[0], tc.Nodes[1], tc.Nodes[2]
-		idle.put(tc.NamespaceID, chain(100, 0, window), 0, paging.PartsOf(0))
+		idle.put(tc.NamespaceID, chain(100, 0, chunk), 0, paging.PartsOf(0))
 		holder.storeHitsOnSlowDisk(hits)
 
 		var loads sync.WaitGroup
@@ -122,14 +122,14 @@ func TestOneReadersQueueDoesNotDegradeAPeer(t *testing.T) {
 		for id := 1; id <= hits; id++ {
 			req := reader.hit(id, time.Duration(id)*time.Second)
 			loads.Go(func() {
-				for first := 0; first < hitBlocks; first += window {
-					req.Hashes, req.FirstBlock = chain(id, first, window), first
+				for first := 0; first < hitBlocks; first += chunk {
+					req.Hashes, req.FirstBlock = chain(id, first, chunk), first
 					reader.mustLoad(req)
 				}
 			})
 		}
 		for range hits {
-			reader.fetchFromPeers(chain(100, 0, window))
+			reader.fetchFromPeers(chain(100, 0, chunk))
 			time.Sleep(hitTime)
 		}
 	})

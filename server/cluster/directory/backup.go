@@ -145,16 +145,16 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 
 	// A purge that commits after this point is reinstated by the nodes that have applied it.
 	var purges paging.PurgeList
-	var granted uint64
+	var highestEpoch uint64
 	current.fsm.read(func(s *dirstate.State) {
-		purges, granted = s.Purges(), s.HighestEpoch()
+		purges, highestEpoch = s.Purges(), s.HighestEpoch()
 		err = state.AdoptVersion(s.Version())
 	})
 	if err != nil {
 		return err
 	}
 	state.ReinstatePurges(purges)
-	state.FenceSessions(granted, d.cfg.Clock())
+	state.FenceSessions(highestEpoch, d.cfg.Clock())
 	state.CancelScheduledRemovals()
 
 	// Raft needs the size in advance.

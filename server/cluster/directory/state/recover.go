@@ -6,7 +6,7 @@ import (
 )
 
 // epochGap is the least distance between the epochs before and after a recovery or a restore. Lost
-// voters may have granted epochs that the survivor never saw, but not this many.
+// voters may have issued epochs that the survivor never saw, but not this many.
 const epochGap = 1 << 20
 
 // HighestEpoch returns an epoch that no session, open or closed, has exceeded.
@@ -30,13 +30,13 @@ func (s *State) Recover(requester string, lastIndex uint64, now time.Time) (epoc
 }
 
 // FenceSessions moves every session to an epoch above all earlier ones, and returns that epoch.
-// Sessions keep their owners, and migrations are aborted. granted is the highest epoch of the state
+// Sessions keep their owners, and migrations are aborted. highestEpoch is the highest epoch of the state
 // that s replaces.
 //
 // Nothing may be left of the state that an earlier restore of the same snapshot produced. The epoch
-// therefore also follows the clock, in microseconds, which advances faster than epochs are granted.
-func (s *State) FenceSessions(granted uint64, now time.Time) (epoch uint64) {
-	epoch = max(max(s.HighestEpoch(), granted)+epochGap, uint64(max(now.UnixMicro(), 0)))
+// therefore also follows the clock, in microseconds, which advances faster than epochs are issued.
+func (s *State) FenceSessions(highestEpoch uint64, now time.Time) (epoch uint64) {
+	epoch = max(max(s.HighestEpoch(), highestEpoch)+epochGap, uint64(max(now.UnixMicro(), 0)))
 
 	var sessions []*Session
 	s.EachSession(func(rec *Session) bool {
