@@ -2992,8 +2992,8 @@ type NodeStatus struct {
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// Incremented at each start of the node.
 	Incarnation uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// State in the directory: "up", "down", "draining", "drained", "left" after a clean stop without a
-	// drain, or "unknown" if it has no record.
+	// State in the directory: "up", "down", "draining", "drained", "left" if it stopped after a drain
+	// that was undone meanwhile, or "unknown" if it has no record.
 	State string `protobuf:"bytes,4,opt,name=state,proto3" json:"state,omitempty"`
 	// When it entered that state. Absent: unknown.
 	Since *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`

@@ -23,8 +23,9 @@ func newNodes(out *cli.Output) *cobra.Command {
 		Long: `List the nodes as seen by the node you connect to, with their state, Raft vote, version,
 reachability, tier usage, number of claimed runs of blocks and any problems.
 
-The state is up, draining, drained, left (stopped cleanly without a drain), down, unresponsive
-(not yet recorded as down), or unknown (seen by gossip, but not yet in the directory).`,
+The state is up, draining, drained, down (failed, or stopped without a drain), unresponsive (not
+yet recorded as down), left (stopped after a drain that was undone meanwhile), or unknown (seen
+by gossip, but not yet in the directory).`,
 		Example: "  kvtier nodes\n  kvtier nodes --address 10.0.0.7:7440 -o json",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -154,7 +155,7 @@ func displayState(n *kvtierv1.NodeStatus) string {
 	return n.State
 }
 
-// isOutOfService reports whether a node has been drained, or has stopped cleanly.
+// isOutOfService reports whether a node has been drained, or has announced that it left the cluster.
 func isOutOfService(n *kvtierv1.NodeStatus) bool { return n.State == "drained" || n.State == "left" }
 
 // reachability formats the REACHABLE column.
