@@ -81,7 +81,7 @@ func (c *Config) validateSizes(p *problems) {
 	case c.NVMeBytes < 0:
 		p.add("nvme", "is negative")
 	case c.NVMeBytes > 0 && c.Dir == "":
-		p.add("nvme", "%v requires a data directory; set dir or omit nvme", c.NVMeBytes)
+		p.add("nvme", "%v requires a data directory; set dir, or set nvme to 0", c.NVMeBytes)
 	case c.NVMeBytes > 0 && c.NVMeBytes < minNVMeBytes:
 		p.add("nvme", "%v is below the minimum of %v", c.NVMeBytes, units.Size(minNVMeBytes))
 	}
