@@ -136,7 +136,7 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 	for _, path := range []string{"/query", "/query_by_hash", "/register", "/unregister"} {
 		if status, reply := node.post(t, path, struct{}{}, noToken); status != http.StatusForbidden {
 			t.Errorf("%s over plain HTTP: got %d %s, want 403", path, status, reply)
-		} else if strings.Contains(string(reply), "set https-listen") {
+		} else if strings.Contains(reply, "set https-listen") {
 			t.Errorf("%s over plain HTTP: %s, but that is set", path, reply)
 		}
 	}

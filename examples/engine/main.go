@@ -72,7 +72,7 @@ func run(ctx context.Context, out io.Writer, socket, target string) error {
 	if err != nil {
 		return err
 	}
-	defer node.Close()
+	defer node.Close() //nolint:errcheck // nothing to flush
 
 	// Random tokens make each run a new conversation, and random numbers stand in for the model.
 	tokens := make([]uint32, (promptBlocks+replyBlocks)*blockTokens)
@@ -273,7 +273,7 @@ func (e *engine) follow(ctx context.Context, moved *client.Session, options clie
 	if err != nil {
 		return err
 	}
-	defer owner.Close()
+	defer owner.Close() //nolint:errcheck // nothing to flush
 
 	// The new pages are on this engine's node. Name it as the source, so that the owner copies them.
 	options.Source = moved.Info().GetOwner()

@@ -99,7 +99,7 @@ func readSettings(ctx context.Context, socket string) ([]config.Field, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer node.Close()
+	defer node.Close() //nolint:errcheck // nothing to flush
 
 	status, err := node.Status(ctx)
 	var fields []config.Field
