@@ -7,7 +7,7 @@ import (
 )
 
 func TestCapacityOf(t *testing.T) {
-	twoDisks := Config{RAMBytes: 10, NVMeBytes: 100, NVMeDirs: []string{"/a", "/b"}}
+	twoDisks := Config{Dir: "/d", RAMBytes: 10, NVMeBytes: 100, NVMeDirs: []string{"/a", "/b"}}
 	twoDisks.Tenants = []Tenant{{Name: "quota", RAMBytes: 1, NVMeBytes: 20}, {Name: "ram-only", RAMOnly: true}}
 	noDisks := Config{RAMBytes: 10, Tenants: twoDisks.Tenants}
 	withStore := func(upload string) Config {

@@ -139,7 +139,7 @@ class Traffic:
 
     def run(self) -> None:
         rng, losses = self.rng, self.scenario.losses
-        pools = ("lookup", "prefetch", "load", "fetch", "computed", "spot_check")
+        pools = ("lookup", "prefetch", "load", "fetch", "computed", "spot-check")
         speeds = {f"kvtier-{pool}": rng.choice([0.1, 0.4, 1]) for pool in pools}
         self.rig.is_due = lambda task: rng.random() < speeds[task.pool]
         self.rig.fails_fetch = lambda _: rng.random() < self.scenario.load_failures
