@@ -516,7 +516,7 @@ func TestDemo(t *testing.T) {
 		t.Fatal(err)
 	}
 	ui := openTab(t, live.URL)
-	ui.waitForText("3 of 3", "12 engines", `Token hit rate [1-9]`, `All[1-9]`, `p99[1-9]`, `Read[1-9]`)
+	ui.waitForText("3 of 3", "12 engine connections", `Token hit rate [1-9]`, `All[1-9]`, `p99[1-9]`, `Read[1-9]`)
 	if address := ui.eval("location.href"); strings.Contains(address, live.Token) {
 		t.Errorf("the address still holds the token: %s", address)
 	}
