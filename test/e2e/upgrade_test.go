@@ -39,7 +39,7 @@ type build struct {
 var (
 	currentBuild = build{filepath.Join(upgradeDir, "current"), release.Current}
 
-	// nextBuild imitates a release; see overlay/next.go in internal/check/failpoint.
+	// nextBuild imitates a release; see test/overlay/next.go.
 	nextBuild = build{filepath.Join(upgradeDir, "next"), release.Current + 1}
 )
 
