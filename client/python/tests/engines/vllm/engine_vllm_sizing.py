@@ -6,6 +6,7 @@ import json
 import re
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from engine_vllm_scheduling import PAGE_BYTES, Start, prompt, start, start_with_tier, vllm_log, weights  # noqa: F401
@@ -58,7 +59,7 @@ def test_ranks_count_as_the_node_stores_them(
 
 
 def test_groups_of_a_hybrid_share_one_pool(start: Start, nodes: Nodes, vllm_log: Any) -> None:
-    model = (Layer(),) * 3 + (Layer(window=64),) * 3
+    model = (Layer(),) * 3 + (Layer("window", window=64),) * 3
     start(nodes(**SMALL), model, engine=gpu_cache(24)).run(prompt(100))
     assert warnings(vllm_log) == [(16, 24)]
 
@@ -66,9 +67,9 @@ def test_groups_of_a_hybrid_share_one_pool(start: Start, nodes: Nodes, vllm_log:
 def test_one_of_the_replicas_that_outgrow_the_node_together_warns(start: Start, nodes: Nodes, vllm_log: Any) -> None:
     node = nodes(**SMALL)
     for rank in range(3):
-        with pytest.MonkeyPatch.context() as patch:
-            # vLLM sets this in the process of each replica, and may reset the number of replicas there to 1.
-            patch.setenv("VLLM_DP_RANK_LOCAL", str(rank))
+        # vLLM sets the local rank in the process of each replica, and may reset the number of replicas there to 1.
+        # The environment variable would have no effect here, because the first engine of a process caches it.
+        with mock.patch("vllm.envs.VLLM_DP_RANK_LOCAL", rank):
             start(node, engine=gpu_cache(12)).run(prompt(100))
     assert warnings(vllm_log) == [(16, 24)]
 
