@@ -47,7 +47,10 @@ def model(request: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     monkeypatch.setattr(weights, "_state", weights._State())
     name = f"org/{request.node.name}"
     settings = {"page_size": PAGE, "device": "cpu", "unified_cache_external_linker_config": {}}
-    with runtime_context.get_context().override_server_args(model_path=name, **settings):
+    with (
+        runtime_context.get_context().override_server_args(model_path=name, **settings),
+        runtime_context.get_parallel().override(dp_rank=None),  # every scheduler publishes this when it starts
+    ):
         yield name
 
 
@@ -407,8 +410,7 @@ def test_token_queries_agree_with_sglang(
     engines: Any, node: Node, model: str, kind: str, salt: str | None, extra_key: str | None
 ) -> None:
     tokens = prompt(3)
-    with runtime_context.get_parallel().override(dp_rank=None):
-        engines(node, kind, engine_url="http://engine:1").compute(tokens, salt=salt, extra_key=extra_key)
+    engines(node, kind, engine_url="http://engine:1").compute(tokens, salt=salt, extra_key=extra_key)
     query = {"model": model, "block_size": PAGE, "token_ids": tokens, "cache_salt": salt, "extra_key": extra_key}
     url = f"http://127.0.0.1:{node.http_port}/query"
     request = urllib.request.Request(url, json.dumps(query).encode(), {"Content-Type": "application/json"})
