@@ -396,6 +396,7 @@ def test_node_killed_and_restarted(adapter: Any, node: Node) -> None:
     node.kill()
     eventually("the leases to end after the node exits", lambda: load(l2_adapter, keys, memory_objects(3)) == [])
     assert not store(l2_adapter, object_keys(1, seed=7), memory_objects(1, seed=7)).is_successful()
+    eventually("the disconnect", lambda: not l2_adapter._client.attached)
     assert lookup(l2_adapter, keys) == []
 
     l2_adapter.submit_unlock(keys)

@@ -901,8 +901,11 @@ def test_node_killed_restarted_and_absent(backend: Any, node: Node) -> None:
 
     eventually("pages on disk", on_disk)
     node.kill()
-    assert storage.batch_exists(hashes) == 0
     assert storage.batch_get_v1(hashes, indices([4, 5, 6, 7])) == [False] * 4
+
+    # Until the client notices that the node is gone, it answers lookups from the presence table in shared memory.
+    eventually("the disconnect", lambda: not storage._client.attached)
+    assert storage.batch_exists(hashes) == 0
     assert storage.batch_set_v1(hashes, indices([0, 1, 2, 3])) == [False] * 4
     assert storage.batch_get(hashes) == [None] * 4
     assert not storage.batch_set(hashes, want)
