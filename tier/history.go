@@ -102,7 +102,7 @@ func (h *Hierarchy) History(
 	// Collect the entries of the requested blocks, in batches that keep lock holds short.
 	historyByKey := make(map[uint64]*blockHistory, len(hashes))
 	for i := range hashes {
-		historyByKey[h.catalog.index.hash(n.num, &hashes[i])] = &blockHistory{}
+		historyByKey[h.catalog.index.hashWithoutLock(n.num, &hashes[i])] = &blockHistory{}
 	}
 
 	entries := &h.catalog.history.entries
