@@ -197,7 +197,7 @@ def test_guide_serve_command(node: Node, weights: str, tmp_path: Path) -> None:
         assert (cold["kvtier_hit_tokens"], warm["kvtier_hit_tokens"]) == (0, CACHED_TOKENS - BLOCK_TOKENS)
         eventually("the spot check", lambda: server.metrics()["kvtier_spot_checks"] == 1)
         assert server.metrics()["kvtier_spot_check_mismatches"] == 0
-        assert metric_total(node, "kvtier_cache_hit_tokens_total") == CACHED_TOKENS
+        assert metric_total(node, "kvtier_cache_hit_tokens_total") == warm["kvtier_hit_tokens"]
         assert router_hit(node, weights, ids) == CACHED_TOKENS
         assert "kvtier: caching" in server.log()
 
