@@ -23,6 +23,10 @@ class KvtierConnector(connector.KvtierConnector):
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         plan = super().build_connector_meta(scheduler_output)
 
+        # After a failed mapping, the connector copies all loads for some seconds. The next test must not depend on
+        # whether that time has passed.
+        self.scheduler._virtual_blocks._paused_until = 0
+
         for load in plan.loads:
             if "failed-load" in load.request:
                 load.hashes[-1] = bytes(32)
