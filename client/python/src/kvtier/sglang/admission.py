@@ -117,8 +117,28 @@ class Admission:
         ] = {}  # by SGLang's handle, until it frees their slots, even after an abort
         self._loaded: set[_Stay] = set()  # their loads have ended, and they have the next turn
         self._pass = _Pass()
+        self._postponed: list[Req] = []  # queued again in this step, and without a stay until the next
 
     # Arrivals, lookups and departures.
+
+    def postpones_lookup(self, request: Req) -> bool:
+        """Return whether the lookup of a request that SGLang queues must wait for `begin_postponed_lookups`.
+
+        A lookup locks the request's prefix in SGLang's tree until the next poll. SGLang queues a preempted or retracted
+        request after it has counted that prefix as evictable, but before it allocates the batch. A lock at that moment
+        could make the allocation fail, which stops the engine.
+        """
+        if not request.is_retracted or request in self._postponed:
+            return False
+        self._postponed.append(request)
+        return True
+
+    def begin_postponed_lookups(self, cache: UnifiedRadixCache) -> None:
+        """Call this before SGLang's poll, which is also when new requests are looked up."""
+        for request in self._postponed:
+            if request.owner_list is not None:  # it may have been aborted meanwhile
+                cache.linker.prefetch(request)
+        self._postponed.clear()
 
     def enqueue(self, cache: UnifiedRadixCache, request: Req) -> None:
         """Note a request that SGLang is about to look up and queue."""

@@ -133,19 +133,24 @@ def _on_inserted(result: Any, cache: Any, params: Any) -> None:
             linker._inserted(cache, params, result)
 
 
-def _on_enqueued(wrapper: Any, req: Any) -> None:
-    """SGLang is about to look up a request that it queues, or one that `Admission` loads."""
+def _look_up(look_up: Callable[[Any, Any], None], wrapper: Any, req: Any) -> None:
+    """SGLang looks up a request that it queues, or one that `Admission` loads."""
     linker = _linker_of(wrapper)
     if linker is None:
+        look_up(wrapper, req)
         return
+
     admission = linker._admission
     if admission is not None and not admission.is_looking_up:
+        if admission.postpones_lookup(req):
+            return
         try:
             admission.enqueue(wrapper.cache, req)
         except Exception as e:
             _give_up(admission, e)
     with logging_failure("lookup"):
         linker._purges.begin(req)
+    look_up(wrapper, req)
 
 
 def _poll(poll: Callable[[Any], None], cache: Any) -> None:
@@ -153,6 +158,8 @@ def _poll(poll: Callable[[Any], None], cache: Any) -> None:
     linker = _linker_of(cache.linker)
     if linker is not None and linker._exclusive is not None:
         linker._exclusive.begin_step()  # the poll starts loads, which evict
+    if admission := _admission_of(cache):
+        admission.begin_postponed_lookups(cache)
     poll(cache)
     if linker is not None:
         linker._step(cache)
@@ -298,8 +305,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         observe(f"{_WRAPPER}.commit_completed_offloads", _on_offloads_committed)
         observe(f"{_CACHE}.insert", _on_inserted, after=True)
-        observe(f"{_WRAPPER}.prefetch", _on_enqueued)
         observe(f"{_SCHEDULER}.process_paused_linker_io", _on_paused)
+        wrap(f"{_WRAPPER}.prefetch", _look_up)
         wrap(f"{_CACHE}.check_hicache_events", _poll)
         wrap(f"{_CACHE}.match_prefix", _match)
         wrap(f"{_ADDER}._select_prefill_admission", _select)

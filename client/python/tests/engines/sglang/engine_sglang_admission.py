@@ -551,6 +551,25 @@ def test_urgent_request_keeps_its_place_while_it_loads(run: Run, preempts: bool)
     assert run(scenario, "dense", flags, ranks=2) == [20]
 
 
+def test_preempted_request_locks_nothing_and_hits_later(run: Run) -> None:
+    """SGLang may need the preempted request's memory for the batch that it has just chosen."""
+
+    def scenario(server: Server) -> list[int]:
+        running = server.engine.submit(text("running", 50), priority=0, reply=200)
+        server.steps(100)  # its reply fills a page that is not in SGLang's tree, so there is something to look up
+
+        urgent = [server.engine.submit(text(("urgent", seed), 64), priority=100) for seed in range(2)]
+        server.steps(1)
+        assert running.retraction_count == 1
+        assert server.engine.cache.protected_size() == 0
+
+        server.resume(*urgent, running)  # the urgent prompts evict its prefix
+        return [len(job.hashes) for job in server.jobs]
+
+    flags = "--enable-priority-scheduling --max-running-requests 1 --chunked-prefill-size 8192"
+    assert run(scenario, "dense", flags) == [50]
+
+
 def test_urgent_request_overtakes_a_hit_that_waits_for_room(run: Run) -> None:
     def scenario(server: Server) -> list[int]:
         server.store(text("long", 100), text("urgent", 10))

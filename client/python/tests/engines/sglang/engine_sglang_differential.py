@@ -16,7 +16,8 @@ With hits, the reference is HiCache with everything in its host cache. These dif
 - Two policies magnify one such swap into another order, so only their passes and prefills are compared. `random` draws
   a new order in each step. `routing-key` goes on with the key of whichever request is running.
 - `hrrn` ranks by the tokens prefilled since a request's arrival. Its first pass therefore follows the order of arrival,
-  and a long prompt that waits for a load instead is ranked last from then on. That pass's requests are not compared.
+  and a long prompt that waits for a load instead is ranked last from then on. The requests that either engine accepts
+  in that pass are not compared. The linker may accept more of them, because a load uses none of the pass's tokens.
 - LoRA magnifies the step that a load takes, because an adapter keeps its slot for as long as one of its requests runs.
   If a hit ends a step later, or a request that ranks higher claims the slot during the load, whole adapters change
   places. In that case, the requests of each adapter must still keep their order.
@@ -89,6 +90,7 @@ class Outcome:
     batches: list[list[tuple[int, ...]]]  # each request's number, and in a prefill the range of its tokens
     computed: int  # tokens
     adapters: dict[int, str | None]  # by request
+    first_loads: set[int]  # the requests for which the linker has begun a load in the first step
 
     @property
     def order(self) -> list[int]:
@@ -113,8 +115,7 @@ class Driver:
         if scenario.policy == "uniboost":  # it ranks by the clock, unless an engine has several ranks
             self.engine.scheduler.schedule_planner.ranker.rank_invariant = True
         if cache == "none":
-            tree = self.engine.cache
-            self.engine.scheduler._prefetch_kvcache = lambda req: req.init_next_round_input(tree, cow_mamba=False)
+            self._match_as_with_a_linker()
         if cache == "kvtier":
             self.engine.start_transfers_between_steps()
 
@@ -122,6 +123,21 @@ class Driver:
         lengths = self.rng.choices((30, 120, 400, 700), k=REQUESTS)
         self.traffic = [(system + self.text(length), self.fields()) for length in lengths]
         self.engine.prefill(self.text(70), **self.fields())  # the linker attaches meanwhile
+
+    def _match_as_with_a_linker(self) -> None:
+        """Match a new request on arrival, and a retracted one at the start of the next step."""
+        scheduler, tree = self.engine.scheduler, self.engine.cache
+        retracted: list[Req] = []
+
+        def match(request: Req) -> None:
+            request.init_next_round_input(tree, cow_mamba=False)
+
+        def poll() -> None:
+            while retracted:
+                match(retracted.pop(0))
+
+        scheduler._prefetch_kvcache = lambda req: retracted.append(req) if req.is_retracted else match(req)
+        scheduler._process_hicache_events = poll
 
     def text(self, tokens: int) -> list[int]:
         return self.rng.choices(range(10, 20_000), k=tokens)
@@ -150,18 +166,22 @@ class Driver:
         engine.forward = lambda batch: batches.append(rows_of(batch))
         random.seed(self.scenario.seed)  # for the policy `random`
 
-        for _ in range(20_000):
+        first_loads: set[int] = set()
+        for step in range(20_000):
             for prompt, fields in self.traffic[len(requests) :][: rng.choice(arrivals)]:
                 reply = rng.choice((1, 5, 20, 90))
                 requests.append(engine.submit(prompt + self.text(20), custom_params, reply, **fields))
             engine.step()
+            if step == 0 and engine.cache.linker is not None:
+                stays = engine.cache.linker.cache_linker._admission._stays.values()
+                first_loads = {int(stay.request.rid) for stay in stays if stay.loads}
             if len(requests) == REQUESTS and all(request.finished() for request in requests):
                 break
 
         assert all(request.finished() for request in requests), "the scheduler is stuck"
         assert {request.finished_reason.to_json()["type"] for request in requests} == {"length"}
         adapters = {int(request.rid): request.lora_id for request in requests}
-        return Outcome(batches, engine.computed - computed_before, adapters)
+        return Outcome(batches, engine.computed - computed_before, adapters, first_loads)
 
 
 def rows_of(batch: Any) -> list[tuple[int, ...]]:
@@ -203,8 +223,8 @@ def test_hits_are_served_in_nearly_the_order_of_hicache(seed: int) -> None:
     def share_swapped(pairs: list[tuple[int, int]]) -> float:
         return sum(position[first] > position[second] for first, second in pairs) / len(pairs)
 
-    unranked_requests = len(want.batches[0]) if scenario.policy == "hrrn" else 0
-    pairs = list(itertools.combinations(want.order[unranked_requests:], 2))
+    unranked = {row[0] for row in want.batches[0]} | got.first_loads if scenario.policy == "hrrn" else set()
+    pairs = list(itertools.combinations([request for request in want.order if request not in unranked], 2))
     swapped_share = share_swapped(pairs)
     if swapped_share > MAX_SWAPPED_SHARE and scenario.has_lora:
         swapped_share = share_swapped([(a, b) for a, b in pairs if want.adapters[a] == want.adapters[b]])
