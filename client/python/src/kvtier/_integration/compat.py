@@ -192,7 +192,7 @@ SGLANG_LINKER: Requirements = {
         *("positional_embed_overrides", "refresh_fill_ids", "_compute_max_prefix_len"),
         *("linker_offload_skip_prefix_len", "cache_request_handle", "owner_list", "priority", "finished"),
         *("beam_group", "resumable_by_reprefill", "prefix_len", "extend_end", "origin_input_ids", "output_ids"),
-        *("host_hit_length", "bidir_prefix_len", "lora_id"),
+        *("host_hit_length", "bidir_prefix_len", "lora_id", "is_retracted"),
     ),
     "sglang.srt.mem_cache.unified_cache.linker_factory:get_startup_linker_config": (),
     "sglang.srt.runtime_context:get_schedule": (),
